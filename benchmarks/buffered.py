@@ -76,7 +76,7 @@ def list_cases(steps: int) -> dict[str, dict[str, dict[str, Any]]]:
 def measure_fedsim(scenario: dict[str, Any]) -> dict[str, Any]:
     """Run a scenario in this process. Return its client updates per CPU second, and its memory at three points."""
     from fedsim.api import read
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
 
     steps, seconds, memory = scenario["rounds"], {}, []
     marks = (steps // 10, steps // 2, steps)
@@ -87,7 +87,7 @@ def measure_fedsim(scenario: dict[str, Any]) -> dict[str, Any]:
             memory.append(_resident())
 
     with tempfile.TemporaryDirectory() as folder:
-        run = execute(read(scenario, {}), out=Path(folder) / "run", at=note)
+        run = execute_run(read(scenario, {}), out=Path(folder) / "run", on_phase=note)
         sizes = run.rounds.query("metric == 'cohort_size'").set_index("round")["value"]
     return {"rate": sizes.loc[marks[0] + 1 :].sum() / (seconds[steps] - seconds[marks[0]]), "memory": memory}
 
@@ -102,9 +102,9 @@ def measure_appfl(scenario: dict[str, Any]) -> dict[str, Any]:
     from omegaconf import OmegaConf
 
     from fedsim.api import read
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
 
-    experiment, server = build(read(scenario, {})), scenario["server"]
+    experiment, server = build_experiment(read(scenario, {})), scenario["server"]
     data, updates = experiment.data, scenario["rounds"] * server["buffer"]
     logging.disable(logging.INFO)
 

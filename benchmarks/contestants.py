@@ -42,9 +42,9 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         tempfile.TemporaryDirectory() as folder,
         prestart_fork_server(scenario) as fork_server,
     ):  # `fedsim.run` starts the fork server early, too.
-        from fedsim.engine.run.run import execute
+        from fedsim.engine.run.run import execute_run
 
-        run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], fork_server=fork_server)
+        run = execute_run(scenario, out=Path(folder) / "run", sinks=[Clock()], fork_server=fork_server)
         return ends, run.summary["peak_rss_bytes"]
 
 
@@ -199,10 +199,10 @@ def pfl(
 def _module(workload: Workload) -> Any:
     import torch
 
-    from fedsim.models.modules.building import build
+    from fedsim.models.modules.building import build_model
 
     torch.manual_seed(0)
-    module = build(workload.model, workload.shape, 10)
+    module = build_model(workload.model, workload.shape, 10)
     for parameter in module.parameters():
         torch.nn.init.normal_(parameter, std=0.05)
     return module

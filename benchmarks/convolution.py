@@ -34,8 +34,8 @@ from benchmarks import contestants
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import CLASSES, Workload
 from fedsim.api import read
-from fedsim.core import FedsimError, LocalWork
-from fedsim.engine.run.run import execute
+from fedsim.core import FedsimError, LocalTrainingConfig
+from fedsim.engine.run.run import execute_run
 from fedsim.metrics.summary import peak_rss_bytes
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
@@ -61,7 +61,9 @@ class Net(nn.Sequential):
 
 def make_workload(model: Model, shape: tuple[int, ...], clients: int, batch: int) -> Workload:
     """Return a workload in which all clients train in every round."""
-    return Workload(model, shape, clients, clients, STEPS * batch, LocalWork(batch_size=batch, lr=0.01), ("auto",))
+    return Workload(
+        model, shape, clients, clients, STEPS * batch, LocalTrainingConfig(batch_size=batch, lr=0.01), ("auto",)
+    )
 
 
 NETWORKS = {
@@ -107,7 +109,9 @@ def run_fedsim(
     """Run a whole scenario, with aggregation and logging. `changes` overrides its keys."""
     scenario = read(workload.scenario(data, rounds, {"kind": "serial"}), changes)
     with tempfile.TemporaryDirectory(dir=data.parent) as folder:
-        execute(scenario, out=Path(folder) / "run", at=lambda phase, _: pause() if phase == "choose" else None)
+        execute_run(
+            scenario, out=Path(folder) / "run", on_phase=lambda phase, _: pause() if phase == "choose" else None
+        )
 
 
 def list_systems(workload: Workload, folder: Path, *, cpu_time: bool) -> dict[str, Callable[..., object]]:
@@ -171,7 +175,7 @@ def call_in_process(function: Callable[..., Any], *arguments: object) -> Any:
 def measure_limit(workload: Workload) -> float:
     """Return a lower bound on a round's seconds: its operations at the speed of a large matrix product."""
     torch.set_num_threads(1)
-    module, products = workload.model.module(workload.shape, CLASSES), []
+    module, products = workload.model.build_module(workload.shape, CLASSES), []
     for layer in module.modules():
         if isinstance(layer, torch.nn.Conv2d | torch.nn.Linear):
             layer.register_forward_hook(lambda one, _, output: products.append(one.weight[0].numel() * output.numel()))

@@ -17,7 +17,7 @@ from time import process_time
 import numpy as np
 
 from benchmarks.workloads import WORKLOADS, Workload
-from fedsim.backends.host import HostPlan
+from fedsim.backends.host import HostSettings
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import Population, Rule
 from fedsim.core.sums import DELTA
@@ -43,7 +43,7 @@ class Bench:
     def round(self, number: int) -> float:
         """Run one round as the engine does, and return its CPU seconds."""
         began = process_time()
-        replies = self.grid.collect(self.grid.send_work(self.strategy.choose(number, self.grid))).replies
+        replies = self.grid.collect(self.grid.send_work(self.strategy.choose_participants(number, self.grid))).replies
         self.strategy.step(number, replies)
         return process_time() - began
 
@@ -60,15 +60,23 @@ def benches(workload: Workload) -> dict[str, Bench]:
     cohorts = [np.sort(cohort) for epoch in epochs for cohort in epoch]
     by_name = {}
     for name, rule in RULES.items():
-        correction = rule.corrected_by()
+        correction = rule.get_correction()
         halves = () if correction is None else (correction,)
-        names = (*((DELTA,) if rule.remembers else ()), *(memory for half in halves for memory in half.memories))
-        plan = HostPlan(
-            workload.model, workload.work, 1, memory="float32" if names else None, memories=names, halves=halves
+        names = (
+            *((DELTA,) if rule.stores_updates else ()),
+            *(memory for half in halves for memory in half.stored_vectors),
+        )
+        plan = HostSettings(
+            workload.model,
+            workload.work,
+            1,
+            memory_dtype="float32" if names else None,
+            memory_names=names,
+            client_hooks=halves,
         )
         strategy = RuleStrategy(rule, population, lambda round: cohorts[(round - 1) % len(cohorts)], 1)
         grid = SerialGrid(plan, data, 1)
-        strategy.begin(grid.host.trainer.create_initial_model())
+        strategy.initialize_state(grid.host.trainer.create_initial_model())
         by_name[name] = Bench(strategy, grid)
     return by_name
 

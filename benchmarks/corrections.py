@@ -14,10 +14,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance import Problem, play
+from fedsim.conformance import QuadraticProblem, simulate
 from fedsim.conformance.play import draw_bernoulli_cohorts
 from fedsim.core import Rule
-from fedsim.strategies.corrections import catalogue
+from fedsim.strategies.corrections import get_catalog
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -40,7 +40,7 @@ ROUNDS, LAST = 1500, 200
 def describe_final_value(rule: Rule) -> str:
     """Return a strategy's final parameter as text, or the range of its last rounds if it does not converge."""
     with np.errstate(all="ignore"):
-        states = play(rule, Problem(), draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7))
+        states = simulate(rule, QuadraticProblem(), draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7))
         values = [float(state.params[0]) for state in states][-LAST:]
     low, high = min(values), max(values)
     if not np.isfinite(values).all() or max(-low, high) > 1e3:
@@ -52,7 +52,7 @@ def table() -> str:
     """Return a Markdown table of the final parameter for each strategy and drift correction."""
     lines = [f"| rule | none | {' | '.join(NAMES)} |", "|---|--:|" + "--:|" * len(NAMES)]
     for name, rule in RULES.items():
-        corrected = (replace(rule, correction=catalogue()[word]()) for word in NAMES)
+        corrected = (replace(rule, correction=get_catalog()[word]()) for word in NAMES)
         lines.append(f"| {name} | {' | '.join(describe_final_value(one) for one in (rule, *corrected))} |")
     return "\n".join(lines)
 

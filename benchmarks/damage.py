@@ -19,7 +19,7 @@ from pathlib import Path
 
 import fedsim
 from fedsim.cli import main as command
-from fedsim.engine.run.checksums import find_damage
+from fedsim.engine.run.checksums import find_damaged_files
 
 SCENARIO = {
     "name": "damage",
@@ -101,7 +101,7 @@ def main() -> None:
             copy, kind, file = damaged(run.folder, place, source)
             row = table.setdefault(kind, Counter())
             try:
-                detected = bool(find_damage(copy))
+                detected = bool(find_damaged_files(copy))
                 code = command(["verify", str(copy)]) if number < options.whole else int(detected)
                 row[{0: "missed", 1: "detected"}.get(code, f"exit {code}")] += 1
                 if code != 1 or not detected:

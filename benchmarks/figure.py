@@ -23,7 +23,7 @@ from matplotlib.colors import ListedColormap
 
 import fedsim
 from fedsim.api import read
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 
 SCENARIO = Path(__file__).parent.parent / "scenarios" / "quickstart.yaml"
 CENTRALISED = SCENARIO.with_name("centralised.yaml")
@@ -61,7 +61,7 @@ def variances(folder: Path) -> pd.DataFrame:
 
 def draw_presence(axes: Axes) -> None:
     """Draw the participants of each round, with the most frequent clients on top."""
-    experiment = build(read(SCENARIO, {}))
+    experiment = build_experiment(read(SCENARIO, {}))
     there = np.zeros((experiment.population.num_clients, SHOWN_ROUNDS), bool)
     for round in range(1, SHOWN_ROUNDS + 1):
         there[experiment.process.cohort(round), round - 1] = True

@@ -195,9 +195,9 @@ def main() -> None:
         loss = {"peft": run_peft, "fedsim": run_fedsim, "flower": run_flower}[job.run](job)
         Path("loss").write_text(str(loss))
         return
-    from fedsim.models.pretrained.files import find_snapshot
+    from fedsim.models.pretrained.files import find_model_files
 
-    find_snapshot(job.model, ".", None, with_code=False)  # No system should pay for the download.
+    find_model_files(job.model, ".", None, with_code=False)  # No system should pay for the download.
     with TemporaryDirectory() as name:
         folder, found = Path(name), {}
         write_tables(folder, job)

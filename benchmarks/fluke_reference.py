@@ -22,9 +22,9 @@ from torch import Tensor, nn
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.batches import draw
+from fedsim.clients.batches import draw_batches
 from fedsim.clients.personal.phases import derive_batch_seed
-from fedsim.engine.experiment import Experiment, build
+from fedsim.engine.experiment import Experiment, build_experiment
 
 TESTS = Path(__file__).parents[1] / "tests" / "personal"
 CLASSES = {
@@ -104,12 +104,12 @@ class Replay:
         self._epochs: deque[list[Batch]] = deque()
         for round in range(1, scenario.rounds + 1):
             for name in PHASES.get(scenario.name, (None,)) if client in experiment.process.cohort(round) else ():
-                drawn = draw(
+                drawn = draw_batches(
                     scenario.client, derive_batch_seed(scenario.seed, name), round, ids, data.num_examples[ids]
                 )
                 rows = [
                     data.rows(ids, drawn.positions[:, k, :size])
-                    for k, size in enumerate(drawn.cuts.get_client_sizes(0))
+                    for k, size in enumerate(drawn.batch_sizes.get_client_sizes(0))
                 ]
                 self._epochs.append([(torch.tensor(one.x[0]), torch.tensor(one.y[0])) for one in rows])
         self._length = len(self._epochs[0])
@@ -123,7 +123,7 @@ class Replay:
 
 def run_fluke(method: str) -> dict[str, np.ndarray[Any, Any]]:
     """Return each tensor of the clients' final models in fluke, (N, ...), under fedsim's names."""
-    experiment = build(read(create_scenario(method), {}))
+    experiment = build_experiment(read(create_scenario(method), {}))
     initial = experiment.trainer.to_state_dict(experiment.trainer.create_initial_model())
     layers = [nn.BatchNorm1d(6), nn.Tanh()] if method == "fedbn" else [nn.ReLU()]
     body, head = nn.Sequential(nn.Flatten(), nn.Linear(64, 6), *layers), nn.Linear(6, 10)

@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
-from fedsim.core import Layout, World
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
+from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
 from fedsim.strategies.peers.mixing import build_mixing_rows
 
@@ -104,7 +104,7 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
         ("a", "a.bias", "b", "b.bias", "c", "c.bias"), ((108, 64), (108,), (108, 108), (108,), (10, 108), (10,))
     )
     tensors, nothing = TensorSlices.from_layout(layout, "weights"), TensorSlices((), (), layout.size)
-    graph = Regular(degree=8).graph(World(1, count), 1)
+    graph = Regular(degree=8).get_graph(EnvironmentInfo(1, count), 1)
     mixed = build_mixing_rows(
         graph.receivers, graph.senders, np.ones_like(graph.senders), graph.out_degrees[graph.senders], 1
     )
@@ -120,7 +120,7 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
             entries = slice(mixed.starts[k], mixed.starts[k + 1])
             who, share = mixed.senders[entries], mixed.weights[entries]
             made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
-        merge(made, out, parts, correct=correct)
+        merge_models(made, out, parts, correct=correct)
         return process_time() - owned, owned - began
 
     print(f"\none merge of {count} models of {layout.size} parameters, 8 neighbors each, CPU seconds\n{RULE}")

@@ -36,13 +36,15 @@ from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS, Workload
 from fedsim.clients.numerics import restoring_gpu_settings
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.models.cnn import Cnn
 from fedsim.models.resnet18_gn import ResNet18
 
 CASES = WORKLOADS | {
-    "CIFAR-CNN": Workload(Cnn(), (3, 32, 32), 1000, 50, 50, LocalWork(batch_size=10, lr=0.05), ("auto", 1)),
-    "ResNet-18": Workload(ResNet18(), (3, 32, 32), 10, 10, 100, LocalWork(batch_size=20, lr=0.05), ("auto", 1)),
+    "CIFAR-CNN": Workload(Cnn(), (3, 32, 32), 1000, 50, 50, LocalTrainingConfig(batch_size=10, lr=0.05), ("auto", 1)),
+    "ResNet-18": Workload(
+        ResNet18(), (3, 32, 32), 10, 10, 100, LocalTrainingConfig(batch_size=20, lr=0.05), ("auto", 1)
+    ),
 }
 SYSTEMS = ("fedsim", "fedsim, deterministic: false", "plain PyTorch loop", "pfl-research")
 
@@ -76,7 +78,7 @@ def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple
         examples = sum(int(result.examples.sum()) for result in trainer.train_lanes(params, cohort, len(taken) + 1))
         taken.append((perf_counter() - began) / examples)  # Reading the losses has waited for the device.
     memory = torch.cuda.max_memory_allocated() / 1e9 if device == "cuda" else 0.0
-    return f"{trainer.plan.kernel}, {trainer.plan.lane} a lane", 1 / median(taken[1:]), memory
+    return f"{trainer.kernel_choice.kernel}, {trainer.kernel_choice.lane_size} a lane", 1 / median(taken[1:]), memory
 
 
 def same_bits(workload: Workload, device: str) -> bool:

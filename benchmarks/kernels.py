@@ -15,7 +15,7 @@ from time import perf_counter
 import numpy as np
 
 from benchmarks.workloads import WORKLOADS, Workload
-from fedsim.clients.numerics import pin_numerics
+from fedsim.clients.numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 
 
@@ -25,7 +25,9 @@ def measure(workload: Workload, seconds: float) -> dict[str, float]:
     trainers = {}
     for lane in workload.lanes:
         trainer = Trainer(workload.model, replace(workload.work, lane=lane), examples, seed=1)
-        trainers[f"{trainer.plan.kernel}, {trainer.plan.lane} a lane" + " (auto)" * (lane == "auto")] = trainer
+        trainers[
+            f"{trainer.kernel_choice.kernel}, {trainer.kernel_choice.lane_size} a lane" + " (auto)" * (lane == "auto")
+        ] = trainer
     rates: dict[str, list[float]] = {name: [] for name in trainers}
     params = trainer.create_initial_model()
     stream = np.random.default_rng(1)
@@ -46,7 +48,7 @@ def main() -> None:
     parser.add_argument("workloads", nargs="*", metavar="W1 W2 W3")
     parser.add_argument("--seconds", type=float, default=2.0, help="seconds to measure each kernel")
     chosen = parser.parse_args()
-    print(" ".join(f"{key}={value}" for key, value in pin_numerics().items()))
+    print(" ".join(f"{key}={value}" for key, value in set_reproducible_numerics().items()))
     for name in chosen.workloads or WORKLOADS:
         for kernel, rate in measure(WORKLOADS[name], chosen.seconds).items():
             print(f"{name}  {kernel:28} {rate:10,.0f} client updates/s")

@@ -32,7 +32,7 @@ import pandas as pd
 import fedsim
 from benchmarks.victims import CODES, killed_at_random
 from fedsim.api import read
-from fedsim.engine.run.run import Run, execute, resume
+from fedsim.engine.run.run import Run, execute_run, resume
 from fedsim.metrics.summary import read_summary
 
 
@@ -136,9 +136,9 @@ def run_in_child(content: dict[str, object], folder: Path, stop_at: int | None) 
         code = 70
         try:
             if (folder / ".run.json").exists():
-                resume(folder, at=at)
+                resume(folder, on_phase=at)
             else:
-                execute(read(content, {}), out=folder, at=at)
+                execute_run(read(content, {}), out=folder, on_phase=at)
             code = 0
         finally:
             os._exit(code)

@@ -29,7 +29,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
 import fedsim
-from fedsim.data.images.decoding import random_box
+from fedsim.data.images.decoding import draw_random_crop
 
 SIZE, CLASSES, BATCH, CLIENTS, STEPS = 224, 4, 32, 2, 8
 DISTINCT = 40
@@ -48,7 +48,7 @@ class Photos(Dataset[tuple[torch.Tensor, int]]):
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, int]:
         with Image.open(self.files[index]) as image:
-            box = random_box(*image.size, Random(int(torch.randint(2**31, ()))))
+            box = draw_random_crop(*image.size, Random(int(torch.randint(2**31, ()))))
             pixels = np.array(image.crop(box).resize((SIZE, SIZE), Image.Resampling.BILINEAR))
         x = torch.from_numpy(pixels).permute(2, 0, 1).contiguous().float().div_(255).sub_(0.45).div_(0.225)
         return x.flip(2) if torch.rand(()) < 0.5 else x, self.targets[index]

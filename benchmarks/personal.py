@@ -26,7 +26,7 @@ from torch import nn
 import fedsim
 from benchmarks.workloads import CLASSES, WORKLOADS, Workload
 from fedsim.api import read
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 
 MLPS = {"Q": WORKLOADS["Q"], "W1": WORKLOADS["W1"], "W2": WORKLOADS["W2"]}
 ROUNDS = {"Q": 50, "W1": 30, "W2": 10}
@@ -48,7 +48,7 @@ def time_fedsim(workload: Workload, data: Path, rounds: int, method: str) -> flo
             starts.append(process_time())
 
     scenario = read(create_scenario(workload, data, rounds + WARM_UP + 1, method), {})
-    run = execute(scenario, out=data.with_name("run"), overwrite=True, at=note)
+    run = execute_run(scenario, out=data.with_name("run"), overwrite=True, on_phase=note)
     assert run.summary["engine"]["training"].startswith("stack"), "linear layers use the batched kernel"
     return rounds * workload.cohort / (starts[-1] - starts[WARM_UP])
 

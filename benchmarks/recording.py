@@ -14,7 +14,7 @@ from statistics import median
 
 import numpy as np
 
-from fedsim.metrics import METRICS, Event, RoundDone, RunStarted, columns
+from fedsim.metrics import METRICS, Event, RoundDone, RunStarted, list_csv_columns
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.store.database import Store
@@ -87,7 +87,7 @@ def main() -> None:
             show(
                 "emit, broken database (buffered in a file)", time_calls(recorder.emit, events[: rounds // 4], ROUND_S)
             )
-        names = columns([*events[0].values])
+        names = list_csv_columns([*events[0].values])
         with RoundsCsv(folder / "rounds.csv", names) as csv:
             show("a row of rounds.csv, flushed", time_calls(lambda e: csv.add(e.round, e.values), events, 0.0))
         behind = measure_database_thread(folder, events)

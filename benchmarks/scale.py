@@ -73,7 +73,7 @@ def measure(scenario: dict[str, Any]) -> dict[str, float]:
     """Run a scenario in this process. Return the seconds per round of each phase, and the growth in memory."""
     import fedsim.engine.run.session  # noqa: F401 - imports must not count as growth
     from fedsim.api import read
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
 
     seen: list[int] = []
     with tempfile.TemporaryDirectory() as folder:
@@ -81,7 +81,7 @@ def measure(scenario: dict[str, Any]) -> dict[str, float]:
             few = replace(WORKLOADS["W3"], clients=10_000, examples=2)
             scenario["data"]["path"] = str(few.write(Path(folder) / IMAGES))
         before, began = _resident(), time.perf_counter()
-        run = execute(read(scenario, {}), out=Path(folder) / "run", at=lambda *_: seen.append(_resident()))
+        run = execute_run(read(scenario, {}), out=Path(folder) / "run", on_phase=lambda *_: seen.append(_resident()))
         frame = run.rounds.pivot_table(index="round", columns="metric", values="value")
         disk = sum(path.stat().st_blocks * 512 for path in (Path(folder) / "run" / "memory").glob("*"))
     names = ("round_s", "choose_s", "train_s", "step_s", "record_s", "cohort_size")

@@ -42,11 +42,13 @@ class Echo(NodeGrid):
         self.sums = np.random.default_rng(1).normal(size=size)
         self._tasks: dict[str, tuple[int, Any]] = {}
 
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Record the task that was sent to each node."""
-        self._tasks.update({k: (self.node_of(m), records.decode_task(m.content)) for k, m in batch.items()})
+        self._tasks.update(
+            {k: (self.get_destination_node(m), records.decode_task(m.content)) for k, m in batch.items()}
+        )
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Return the precomputed reply to each message."""
         return {key: records.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
 
@@ -70,12 +72,12 @@ def measure(nodes: int, size: int) -> tuple[float, float, float]:
     """Return the driver's messages, bytes and median seconds per round."""
     population = Population(np.ones(nodes, np.int64), np.full(nodes, 1.0 / nodes), np.full(nodes, 0.5))
     strategy = RuleStrategy(FedStale(), population, lambda round: np.arange(nodes), nodes)
-    strategy.begin(np.zeros(size, np.float32))
+    strategy.initialize_state(np.zeros(size, np.float32))
     grid, seconds, traffic = Echo(nodes, size), [], 0
     for round in range(1, ROUNDS + 1):
         began = time.perf_counter()
         assert strategy.state is not None
-        model = arrays.record(params=strategy.state.params)
+        model = arrays.build_array_record(params=strategy.state.params)
         sent = list(strategy.configure_train(round, model, ConfigRecord(), grid))
         asked = time.perf_counter()
         replies = list(grid.send_and_receive(sent))

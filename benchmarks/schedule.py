@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from time import perf_counter
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.participation import schedule_hash
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -28,7 +28,7 @@ CASES = ("nothing", "statistics", "hash", "write and replay", "markov", "markov,
 
 def run_case(name: str, clients: int, rounds: int) -> str:
     """Run one case of the benchmark, and return a short description of its result."""
-    environment = World(seed=1, num_clients=clients)
+    environment = EnvironmentInfo(seed=1, num_clients=clients)
     bernoulli = Bernoulli(probabilities=0.01)
     configs: dict[str, Participation] = {
         "statistics": bernoulli,
@@ -38,7 +38,7 @@ def run_case(name: str, clients: int, rounds: int) -> str:
     }
     if name in configs:
         found = summarize_process(configs[name].process(environment), rounds)
-        return f"mean cohort {found.sizes.mean():,.1f}, mean gap {found.rounds and _mean_gap(found.gaps):.1f}"
+        return f"mean cohort {found.cohort_sizes.mean():,.1f}, mean gap {found.rounds and _mean_gap(found.gap_histogram):.1f}"
     if name == "hash":
         return schedule_hash(bernoulli.process(environment), rounds)[:16]
     if name == "write and replay":

@@ -51,7 +51,7 @@ def fill(file: Path, runs: int, rounds: int) -> None:
             origin = {"scenario": text, "folder": str(file.parent / f"study{k // 50}" / name(k))}
             begun.append(RunStarted(run=name(k), name="bench", strategy="fedstale", seed=k % 5, **origin, **about))
         store.write(begun)
-        tags.add(store, [name(k) for k in range(0, runs, 7)], "seventh", "as in the paper")
+        tags.add_tag(store, [name(k) for k in range(0, runs, 7)], "seventh", "as in the paper")
     rng = np.random.default_rng(1)
     connection = sqlite3.connect(file, isolation_level=None)
     connection.execute("PRAGMA synchronous=OFF")

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.api import read
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 
 
 def scenario(rounds: int, engine: str) -> dict[str, object]:
@@ -67,7 +67,7 @@ def main() -> int:
                 print(f"round {round:>7}  {memory[-1] / 1024:8.1f} MB  {rate:8.0f} rounds/s", flush=True)
 
     with tempfile.TemporaryDirectory(prefix="fedsim-soak-") as folder:
-        run = execute(read(scenario(options.rounds, options.engine), {}), out=Path(folder) / "run", at=at)
+        run = execute_run(read(scenario(options.rounds, options.engine), {}), out=Path(folder) / "run", on_phase=at)
     half = np.array(memory[len(memory) // 2 :], float)
     growth = slope(half) / step
     times = np.diff(clock)

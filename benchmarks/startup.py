@@ -49,9 +49,9 @@ def first_round(engine: str, began: float) -> None:
 
     from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.scenario import load
-    from fedsim.system.garbage_collection import collect_seldom
+    from fedsim.system.garbage_collection import raise_gc_threshold
 
-    collect_seldom()
+    raise_gc_threshold()
     reached: list[float] = []
 
     def at(phase: str, round: int) -> None:
@@ -63,7 +63,7 @@ def first_round(engine: str, began: float) -> None:
         tempfile.TemporaryDirectory() as folder,
         prestart_fork_server(scenario) as fork_server,
     ):  # `fedsim run` starts the fork server early, too.
-        from fedsim.engine.run.run import execute
+        from fedsim.engine.run.run import execute_run
 
         asked = time.time()
         if engine == "ray":
@@ -74,7 +74,7 @@ def first_round(engine: str, began: float) -> None:
             opening = nullcontext()
         with opening as opened:
             alone = time.time() - asked
-            execute(scenario, out=Path(folder) / "run", at=at, ray=opened, fork_server=fork_server)
+            execute_run(scenario, out=Path(folder) / "run", on_phase=at, ray=opened, fork_server=fork_server)
     print("reached", reached[0] - began, alone, reached[0] - asked)
 
 
@@ -110,9 +110,9 @@ def runs(turns: int) -> str:
 
 def loading() -> float:
     """Return the seconds that a new process needs to import a worker's modules, mainly PyTorch."""
-    from fedsim.backends.processes.fork_server import LOADED
+    from fedsim.backends.processes.fork_server import WORKER_MODULE
 
-    script = f"import gc, os; gc.disable(); import {LOADED}; os._exit(0)"
+    script = f"import gc, os; gc.disable(); import {WORKER_MODULE}; os._exit(0)"
     began = time.perf_counter()
     subprocess.run([sys.executable, "-c", script], check=True)
     return time.perf_counter() - began

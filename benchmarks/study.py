@@ -22,7 +22,7 @@ from statistics import median
 from benchmarks.compare import turn
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from fedsim.scenario import from_dict
 
 STRATEGIES = "fedavg,fedau,fedvarp,fedstale:beta=0.5,mifa"
@@ -87,7 +87,7 @@ def nodes(turns: int) -> str:
                         marks[round] = time.process_time()
 
                 scenario = from_dict(workload.scenario(path, 220, {"kind": "serial", "nodes": count}))
-                execute(scenario, out=Path(folder) / f"{number}-{count}", at=at)
+                execute_run(scenario, out=Path(folder) / f"{number}-{count}", on_phase=at)
                 took[count] = (marks[220] - marks[20]) / 200
             ratios.append(took[1] / took[4])
             print(f"W1: 1 node {took[1] * 1e3:.2f} ms, 4 nodes {took[4] * 1e3:.2f} ms", file=sys.stderr)

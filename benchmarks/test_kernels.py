@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from benchmarks.workloads import WORKLOADS
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
 from fedsim.clients.training import Trainer
-from fedsim.core import Layout, LinearSum, World
-from fedsim.core.sums import reduce
+from fedsim.core import EnvironmentInfo, Layout, LinearSum
+from fedsim.core.sums import combine_node_replies
 from fedsim.metrics import RoundDone, RunStarted
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.markov import Markov
@@ -34,7 +34,7 @@ def test_merge(benchmark: Benchmark, neighbors: int) -> None:
     weights = np.full(neighbors + 1, 1 / (neighbors + 1))
     row = MergeInputs(list(models), known.means, known.variances, weights, weights)
     out = np.empty((1, layout.size), np.float32)
-    merged = benchmark(lambda: merge([row], out, tensors, correct=True))
+    merged = benchmark(lambda: merge_models([row], out, tensors, correct=True))
     assert (merged.factors > 1).all()
 
 
@@ -42,7 +42,7 @@ def test_merge(benchmark: Benchmark, neighbors: int) -> None:
 def test_reduce(benchmark: Benchmark, size: int) -> None:
     stream = np.random.default_rng(0)
     parts = [{"update": stream.standard_normal(size)} for _ in range(4)]
-    total = benchmark(lambda: reduce(parts, {"update": LinearSum(np.ones(1))}, size))
+    total = benchmark(lambda: combine_node_replies(parts, {"update": LinearSum(np.ones(1))}, size))
     assert total["update"].shape == (size,)
 
 
@@ -50,7 +50,10 @@ def test_reduce(benchmark: Benchmark, size: int) -> None:
 def test_lane_step(benchmark: Benchmark, name: str) -> None:
     workload = WORKLOADS[name]
     trainer = Trainer(workload.model, workload.work, workload.data(), 1)
-    params, cohort = trainer.create_initial_model(), np.arange(min(workload.cohort, trainer.plan.lane), dtype=np.int64)
+    params, cohort = (
+        trainer.create_initial_model(),
+        np.arange(min(workload.cohort, trainer.kernel_choice.lane_size), dtype=np.int64),
+    )
     results = benchmark(lambda: [lane.losses.sum() for lane in trainer.train_lanes(params, cohort, 1)])
     assert np.isfinite(results).all()
 
@@ -61,7 +64,7 @@ def test_lane_step(benchmark: Benchmark, name: str) -> None:
     ids=lambda config: config.kind,
 )
 def test_schedule_draw(benchmark: Benchmark, config: Any) -> None:
-    process = config.process(World(1, 100_000))
+    process = config.process(EnvironmentInfo(1, 100_000))
     rounds = iter(range(1, 10**9))
     cohort = benchmark(lambda: process.cohort(next(rounds)))
     assert len(cohort) > 0

@@ -14,7 +14,7 @@ from threading import Event
 from time import monotonic
 from uuid import uuid4
 
-from fedsim.backends.ray.reaper import MARK as SESSION
+from fedsim.backends.ray.reaper import SESSION_VARIABLE as SESSION
 from fedsim.backends.ray.reaper import find_session_processes
 from fedsim.metrics.summary import read_summary
 

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.core import ClientData, Examples, LocalWork
+from fedsim.core import ClientData, Examples, LocalTrainingConfig
 from fedsim.data import Partitioned
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
@@ -34,7 +34,7 @@ class Workload:
     clients: int
     cohort: int
     examples: int
-    work: LocalWork
+    work: LocalTrainingConfig
     lanes: tuple[int | Literal["auto"], ...]
 
     def arrays(self) -> tuple[np.ndarray[Any, np.dtype[np.float32]], np.ndarray[Any, np.dtype[np.int64]]]:
@@ -73,16 +73,20 @@ class Workload:
 
 
 WORKLOADS = {
-    "W1": Workload(Linear(), (60,), 1000, 100, 20, LocalWork(batch_size=10, lr=0.1), ("auto", 1, 25, 50, 100)),
-    "W2": Workload(Mlp(hidden=(200,)), (784,), 250, 25, 100, LocalWork(batch_size=20, lr=0.1), ("auto", 1, 2, 5, 25)),
+    "W1": Workload(
+        Linear(), (60,), 1000, 100, 20, LocalTrainingConfig(batch_size=10, lr=0.1), ("auto", 1, 25, 50, 100)
+    ),
+    "W2": Workload(
+        Mlp(hidden=(200,)), (784,), 250, 25, 100, LocalTrainingConfig(batch_size=20, lr=0.1), ("auto", 1, 2, 5, 25)
+    ),
     "W3": Workload(
         Cnn(channels=(32, 64), kernel=5, dense=(512,)),
         (1, 28, 28),
         100,
         10,
         100,
-        LocalWork(batch_size=20, lr=0.1),
+        LocalTrainingConfig(batch_size=20, lr=0.1),
         ("auto", 5),
     ),
-    "Q": Workload(Mlp(hidden=(64,)), (64,), 100, 10, 80, LocalWork(batch_size=16, lr=0.2), ("auto", 1, 10)),
+    "Q": Workload(Mlp(hidden=(64,)), (64,), 100, 10, 80, LocalTrainingConfig(batch_size=16, lr=0.2), ("auto", 1, 10)),
 }

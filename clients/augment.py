@@ -18,12 +18,12 @@ from torch.nn.functional import pad
 
 from fedsim.core import ScenarioError, rng
 from fedsim.core.contracts import Ids
-from fedsim.data.reading.arrays import channels_last
+from fedsim.data.reading.arrays import detect_channels_last
 
 Integers = npt.NDArray[np.int64]
-Draws = npt.NDArray[np.float64]
+UniformDraws = npt.NDArray[np.float64]
 
-PADDING = 4
+CROP_PADDING = 4
 """The number of pixels added on each side of an image before it is cropped to its original size."""
 
 
@@ -38,7 +38,9 @@ class RoundAugmenter:
     seed: int
     round: int
 
-    def apply(self, x: Tensor, clients: Ids, first: int, positions: Integers, black: Tensor | None = None) -> Tensor:
+    def apply(
+        self, x: Tensor, clients: Ids, first_step: int, positions: Integers, black: Tensor | None = None
+    ) -> Tensor:
         """Return augmented copies of the training images of several clients and local steps.
 
         Parameters
@@ -49,28 +51,28 @@ class RoundAugmenter:
         positions : each image's index within its client's data, (clients, steps, batch).
         black : the value of a black pixel after standardization, (channels, 1, 1). None means 0.
         """
-        steps = np.arange(first, first + positions.shape[1])[None, :, None]
+        steps = np.arange(first_step, first_step + positions.shape[1])[None, :, None]
         flat = x.reshape(-1, *x.shape[3:])
         for name in self.names:
-            key = rng.digest(self.seed, f"augment.{name}", self.round)
+            key = rng.derive_key(self.seed, f"augment.{name}", self.round)
             # Every augmentation gets two random numbers per image, so that all have the same signature.
-            draws = [rng.uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
+            draws = [rng.draw_uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
             flat = AUGMENTATIONS[name](flat, draws, black)
         return flat.view(x.shape)
 
 
-def crop(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
+def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Pad each image with 4 black pixels on every side, and crop it to its original size at a random offset.
 
     `x` has the shape (images, channels, height, width). This equals torchvision's `RandomCrop(height, padding=4)`
     applied before standardization.
     """
     height, width = x.shape[2:]
-    top, left = (_to_device_of(x, (u * (2 * PADDING + 1)).astype(np.int64)) for u in draws)
-    padded = pad(x, [PADDING] * 4)
+    top, left = (_to_device_of(x, (u * (2 * CROP_PADDING + 1)).astype(np.int64)) for u in draws)
+    padded = pad(x, [CROP_PADDING] * 4)
     if black is not None:
         # `pad` fills with 0, which is not black after standardization.
-        padded = torch.where(pad(torch.ones_like(x[:1], dtype=torch.bool), [PADDING] * 4), padded, black)
+        padded = torch.where(pad(torch.ones_like(x[:1], dtype=torch.bool), [CROP_PADDING] * 4), padded, black)
     rows = (top[:, None] + torch.arange(height, device=x.device))[:, None, :, None]
     columns = (left[:, None] + torch.arange(width, device=x.device))[:, None, None, :]
     image, channel = (torch.arange(n, device=x.device) for n in x.shape[:2])
@@ -79,15 +81,15 @@ def crop(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
     ]  # four indices that broadcast
 
 
-def crop_mean(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
+def random_crop_mean_padded(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Pad each standardized image with 0 (the mean color), and crop it to its original size at a random offset.
 
     This equals torchvision's `RandomCrop` applied after standardization.
     """
-    return crop(x, draws, None)
+    return random_crop(x, draws, None)
 
 
-def flip(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
+def random_flip(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Mirror each image of a batch (images, channels, height, width) left to right with probability 1/2."""
     mirrored = _to_device_of(x, draws[0] < 0.5)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
@@ -99,10 +101,10 @@ def _to_device_of(x: Tensor, array: npt.NDArray[Any]) -> Tensor:
     return tensor.pin_memory().to(x.device, non_blocking=True) if x.is_cuda else tensor
 
 
-AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[Draws], Tensor | None], Tensor]] = {
-    "crop": crop,
-    "crop_mean": crop_mean,
-    "flip": flip,
+AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[UniformDraws], Tensor | None], Tensor]] = {
+    "crop": random_crop,
+    "crop_mean": random_crop_mean_padded,
+    "flip": random_flip,
 }
 
 
@@ -111,7 +113,7 @@ def check_image_shape(names: Sequence[str], input_shape: tuple[int, ...]) -> Non
     if names and len(input_shape) != 3:
         text = f"needs images (channels, height, width), but the examples have shape {input_shape}; remove this key"
         raise ScenarioError(f"client.augment: {text}")
-    if names and channels_last(input_shape) is not None:
+    if names and detect_channels_last(input_shape) is not None:
         text = (
             f"examples of shape {input_shape} look like images with channels last: write `data.layout: channels_last`"
         )

@@ -14,7 +14,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import LocalWork, rng
+from fedsim.core import LocalTrainingConfig, rng
 
 Integers = npt.NDArray[np.int64]
 
@@ -36,9 +36,9 @@ class BatchSizes:
     sizes: Integers
     steps: Integers
     examples: Integers
-    active: list[int]
-    widths: list[int]
-    alike: bool
+    active_counts: list[int]
+    max_sizes: list[int]
+    is_uniform: bool
 
     @classmethod
     def from_sizes(cls, sizes: Integers) -> BatchSizes:
@@ -47,9 +47,9 @@ class BatchSizes:
             sizes,
             steps=(sizes > 0).sum(axis=1, dtype=np.int64),
             examples=sizes.sum(axis=1, dtype=np.int64),
-            active=[count for count in np.count_nonzero(sizes, axis=0).tolist() if count],
-            widths=sizes.max(axis=0).tolist(),
-            alike=len(sizes) == 1,
+            active_counts=[count for count in np.count_nonzero(sizes, axis=0).tolist() if count],
+            max_sizes=sizes.max(axis=0).tolist(),
+            is_uniform=len(sizes) == 1,
         )
 
     @cached_property
@@ -58,17 +58,17 @@ class BatchSizes:
 
         The shape is (clients, steps, batch), with a single row if all clients have the same batch sizes.
         """
-        is_example = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
+        is_example = np.arange(max(self.max_sizes, default=0)) < self.sizes[:, :, None]
         # Avoid dividing by 0; an empty batch is all padding anyway.
         return np.divide(is_example, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
 
-    def select_clients(self, places: Integers) -> Integers:
+    def select_clients(self, indices: Integers) -> Integers:
         """Return the batch sizes of the selected clients, with one row per client and one column per local step."""
-        return self.sizes.repeat(len(places), axis=0) if self.alike else self.sizes[places]
+        return self.sizes.repeat(len(indices), axis=0) if self.is_uniform else self.sizes[indices]
 
-    def get_client_sizes(self, place: int) -> list[int]:
+    def get_client_sizes(self, index: int) -> list[int]:
         """Return the size of each batch that one client trains on in this round."""
-        return [int(size) for size in self.sizes[0 if self.alike else place] if size]
+        return [int(size) for size in self.sizes[0 if self.is_uniform else index] if size]
 
 
 @dataclass(frozen=True)
@@ -84,47 +84,55 @@ class Batches:
     """
 
     positions: Integers
-    cuts: BatchSizes
+    batch_sizes: BatchSizes
     round: int = 0
 
     @property
     def steps(self) -> Integers:
         """The number of local steps that each client takes in this round."""
-        return np.full(len(self.positions), self.cuts.steps[0]) if self.cuts.alike else self.cuts.steps
+        return (
+            np.full(len(self.positions), self.batch_sizes.steps[0])
+            if self.batch_sizes.is_uniform
+            else self.batch_sizes.steps
+        )
 
     @property
     def examples(self) -> Integers:
         """The number of examples that each client processes in this round, including repeats."""
-        return np.full(len(self.positions), self.cuts.examples[0]) if self.cuts.alike else self.cuts.examples
+        return (
+            np.full(len(self.positions), self.batch_sizes.examples[0])
+            if self.batch_sizes.is_uniform
+            else self.batch_sizes.examples
+        )
 
     @cached_property
-    def longest_first(self) -> Integers | None:
+    def order_by_steps(self) -> Integers | None:
         """The indices that sort the clients by descending number of steps, or None if they are already sorted."""
-        if self.cuts.alike or (self.cuts.steps[1:] <= self.cuts.steps[:-1]).all():
+        if self.batch_sizes.is_uniform or (self.batch_sizes.steps[1:] <= self.batch_sizes.steps[:-1]).all():
             return None
-        return np.argsort(-self.cuts.steps, kind="stable")  # A stable sort keeps the order reproducible.
+        return np.argsort(-self.batch_sizes.steps, kind="stable")  # A stable sort keeps the order reproducible.
 
     def select_clients(self, order: Integers) -> Batches:
         """Return the same mini-batches with the clients rearranged by the indices in `order`."""
-        cuts = self.cuts if self.cuts.alike else BatchSizes.from_sizes(self.cuts.sizes[order])
+        cuts = self.batch_sizes if self.batch_sizes.is_uniform else BatchSizes.from_sizes(self.batch_sizes.sizes[order])
         return Batches(self.positions[order], cuts, self.round)
 
 
-def count_processed_examples(work: LocalWork, counts: Integers) -> Integers:
+def count_processed_examples(work: LocalTrainingConfig, counts: Integers) -> Integers:
     """Return how many examples clients with `counts` examples process in a round, without drawing the batches."""
     if work.epochs is not None:
         return _count_usable_examples(work, counts) * work.epochs
     assert work.local_steps is not None
-    return np.minimum(counts, work.step_examples) * work.local_steps
+    return np.minimum(counts, work.examples_per_step) * work.local_steps
 
 
-def draw(
-    work: LocalWork,
+def draw_batches(
+    work: LocalTrainingConfig,
     seed: int,
     round: int | Integers,
     clients: Integers,
     counts: Integers,
-    taken: Integers | None = None,
+    completed_rounds: Integers | None = None,
 ) -> Batches:
     """Draw the mini-batches on which some clients train in one round.
 
@@ -150,14 +158,16 @@ def draw(
     """
     if not work.carry_batches and (counts == counts[0]).all():
         return _draw_equal_sized(work, seed, round, clients, counts)
-    carried = np.zeros_like(counts) if taken is None else taken
+    carried = np.zeros_like(counts) if completed_rounds is None else completed_rounds
     starts, sizes, offsets, first = _cut_into_batches(
         work, counts, carried if work.carry_batches else np.zeros_like(counts)
     )
-    fits_one_batch = counts <= work.step_examples
+    fits_one_batch = counts <= work.examples_per_step
     if fits_one_batch.all():
         return Batches(offsets, BatchSizes.from_sizes(sizes), _get_first_round(round))
-    key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest_rounds(seed, "batches", round)
+    key = (
+        rng.derive_key(seed, "batches.carried") if work.carry_batches else rng.derive_round_keys(seed, "batches", round)
+    )
     sequences, sequence_starts = _draw_example_sequences(
         key, clients, counts, (starts + sizes).max(axis=1), ~fits_one_batch, first
     )
@@ -172,39 +182,39 @@ def _get_first_round(round: int | Integers) -> int:
 
 
 def _draw_equal_sized(
-    work: LocalWork, seed: int, round: int | Integers, clients: Integers, counts: Integers
+    work: LocalTrainingConfig, seed: int, round: int | Integers, clients: Integers, counts: Integers
 ) -> Batches:
     """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
     count = int(counts[0])
     indices, cuts, length = _plan_client_batches(work, count)
     # A batch that holds all examples needs no shuffling.
-    if count <= work.step_examples:
+    if count <= work.examples_per_step:
         return Batches(np.broadcast_to(indices, (len(clients), *indices.shape)), cuts, _get_first_round(round))
-    key = rng.digest_rounds(seed, "batches", round)
-    epochs = [rng.permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
+    key = rng.derive_round_keys(seed, "batches", round)
+    epochs = [rng.draw_permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     sequences = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
     return Batches(sequences.take(indices, axis=1), cuts, _get_first_round(round))
 
 
 @lru_cache(maxsize=64)
-def _plan_client_batches(work: LocalWork, count: int) -> tuple[Integers, BatchSizes, int]:
+def _plan_client_batches(work: LocalTrainingConfig, count: int) -> tuple[Integers, BatchSizes, int]:
     """Plan the batches of a client with `count` examples, as indices into its shuffled sequence of examples.
 
     Return the indices (steps, batch), the size of each batch, and the required length of the sequence.
     """
     starts, sizes, offsets, _ = _cut_into_batches(work, np.array([count]), np.array([0]))
-    indices = offsets[0] if count <= work.step_examples else starts[0, :, None] + offsets[0]
+    indices = offsets[0] if count <= work.examples_per_step else starts[0, :, None] + offsets[0]
     return indices, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
 
 
-def _count_usable_examples(work: LocalWork, counts: Integers) -> Integers:
+def _count_usable_examples(work: LocalTrainingConfig, counts: Integers) -> Integers:
     """Return how many of each client's examples are used per epoch. `drop_last` leaves out an incomplete batch."""
-    full = np.maximum(np.minimum(counts, work.step_examples), 1)
+    full = np.maximum(np.minimum(counts, work.examples_per_step), 1)
     return counts // full * full if work.drop_last else counts
 
 
 def _cut_into_batches(
-    work: LocalWork, counts: Integers, taken: Integers
+    work: LocalTrainingConfig, counts: Integers, taken: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
     """Cut each client's sequence of examples (shuffled, and repeated as needed) into mini-batches.
 
@@ -217,7 +227,7 @@ def _cut_into_batches(
     """
     usable = _count_usable_examples(work, counts)
     if work.local_steps is not None:
-        full = np.minimum(counts, work.step_examples)[:, None]
+        full = np.minimum(counts, work.examples_per_step)[:, None]
         epoch_length = np.maximum(usable, 1)[:, None]
         # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
         passes, within = np.divmod(
@@ -230,11 +240,11 @@ def _cut_into_batches(
     else:
         assert work.epochs is not None
         first = taken * work.epochs
-        per_epoch = -(-usable // work.step_examples)
+        per_epoch = -(-usable // work.examples_per_step)
         steps = np.arange(int(per_epoch.max(initial=0)) * work.epochs)
         epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])
-        epoch_offsets = batch * work.step_examples
-        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - epoch_offsets, 0, work.step_examples), 0)
+        epoch_offsets = batch * work.examples_per_step
+        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - epoch_offsets, 0, work.examples_per_step), 0)
         # Steps that a client does not take must not lengthen its sequence.
         starts = np.where(sizes > 0, epoch * counts[:, None] + epoch_offsets, 0)
     last = np.maximum(sizes - 1, 0)[:, :, None]
@@ -268,7 +278,7 @@ def _draw_example_sequences(
         chunk_slice = slice(begin, begin + chunk)
         owners = rows[chunk_slice]
         keys = key[:, owners] if isinstance(key, np.ndarray) else key
-        order = rng.permutations(keys, clients[owners], counts[owners], epoch[chunk_slice])
+        order = rng.draw_permutations(keys, clients[owners], counts[owners], epoch[chunk_slice])
         # Remove the padding: all rows are as wide as the largest client's permutation.
         parts.append(order[np.arange(order.shape[1]) < counts[owners, None]])
     sizes = epochs * counts

@@ -27,17 +27,17 @@ from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import UpdateDelivery
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import TAKEN, Node, StartedTask
-from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.node import COMPLETED_ROUNDS, Node, StartedTask
+from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.core import Failure, Reply, Task
-from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, NO_INSTRUCTIONS, ClientInstructions, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.messages import Assignment, BufferedWork
-from fedsim.core.sums import Asked, LinearSum, add, join
+from fedsim.core.messages import BufferedWork, JobAssignment
+from fedsim.core.sums import LinearSum, SumRequest, add_statistics, join_partial_replies
 
-UPDATES, STATISTICS = "trained ahead", "statistics of trained ahead"
+EARLY_UPDATES, EARLY_STATISTICS = "trained ahead", "statistics of trained ahead"
 """The names of the stores for updates that were computed before their arrival, and for their training statistics."""
-MODELS = "models trained ahead"
+EARLY_MODELS = "models trained ahead"
 """The name of the store for models that were trained before their arrival. `evaluate.last_seen` needs them."""
 ROUNDS_PER_REPEAT = 2**32
 """The offset added to the round number in a repeated job's random seed. No run has this many rounds."""
@@ -51,9 +51,9 @@ class _BufferedStateStore(ClientStateStore):
 
     def open_step(self, step: int) -> None:
         """Start a server step. Writes of earlier steps are committed, and those of an earlier attempt are discarded."""
-        super().open(step)
+        super().begin_round(step)
 
-    def open(self, round: int) -> Mapping[int, bytes]:
+    def begin_round(self, round: int) -> Mapping[int, bytes]:
         """Return each client's latest state, including the uncommitted writes of the current server step."""
         return ChainMap(self._pending, self._committed)
 
@@ -68,14 +68,16 @@ class BufferedNode(Node):
         super().__init__(*args, **kwargs)
         self.states = None if self.states is None else _BufferedStateStore()
         reads_client_state = (
-            self.halves.there or self.states is not None or not self.memories.keys().isdisjoint((TAKEN, PERSONAL))
+            self.hook_runner.has_hooks
+            or self.states is not None
+            or not self.memories.keys().isdisjoint((COMPLETED_ROUNDS, PERSONAL_STATE))
         )
         # The lane size is not a condition here, because a run can resume on a device that has another one.
         if not reads_client_state and not self.trainer.layout.buffers.size:
-            self.memories[UPDATES] = Memory(self.trainer.layout.size, device=self.device)
-            self.memories[STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
+            self.memories[EARLY_UPDATES] = Memory(self.trainer.layout.size, device=self.device)
+            self.memories[EARLY_STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
             if LAST_SEEN in self.memories:
-                self.memories[MODELS] = Memory(self.trainer.layout.total, device=self.device)
+                self.memories[EARLY_MODELS] = Memory(self.trainer.layout.total_size, device=self.device)
         for memory in self.memories.values():
             memory.reads_pending = True
         self._step = 0
@@ -83,7 +85,11 @@ class BufferedNode(Node):
 
     def get_lane_size(self) -> int:
         """Return how many asynchronous jobs can be trained early in one batch, or 0 if jobs must train on arrival."""
-        return self.trainer.group if UPDATES in self.memories and self.trainer.plan.lane > 1 else 0
+        return (
+            self.trainer.clients_per_call
+            if EARLY_UPDATES in self.memories and self.trainer.kernel_choice.lane_size > 1
+            else 0
+        )
 
     def begin_task(self, task: Task) -> StartedTask:
         """Accept the task of one asynchronous server step. The training itself happens in `finish_task`."""
@@ -99,7 +105,7 @@ class BufferedNode(Node):
         super()._open_memories(task.round)
         if isinstance(self.states, _BufferedStateStore):
             self.states.open_step(task.round)
-        failed = self._train_early_jobs(work, task.struck)
+        failed = self._train_early_jobs(work, task.crashed)
         reply = Reply(self.index, task.round, _NO_CLIENTS, {}, seconds={"train": perf_counter() - began})
         groups = _group_jobs(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat)) or [[]]
         for positions in groups:
@@ -107,7 +113,7 @@ class BufferedNode(Node):
             part = self._select_arrivals(
                 task, np.array(positions, np.int64), reply.clients, last=positions is groups[-1]
             )
-            part = replace(part, struck=(*part.struck, *(failed[job.number] for job in jobs if job.number in failed)))
+            part = replace(part, crashed=(*part.crashed, *(failed[job.number] for job in jobs if job.number in failed)))
             part_reply = self._sum_arrivals(part, jobs, work)
             delivered = set(part_reply.clients.tolist())
             reply = _merge_replies(
@@ -120,7 +126,7 @@ class BufferedNode(Node):
         """Train the jobs of one client and discard the results, to find out whether they crash the worker process."""
         work = task.buffered
         assert work is not None, "a buffered server sends buffered work"
-        for job in work.ahead:
+        for job in work.early_jobs:
             if job.client == client:
                 super().train_single_client(
                     Task(job.version + 1, work.models[job.version], np.array([client]), {}), client
@@ -143,19 +149,21 @@ class BufferedNode(Node):
         """
         failed: dict[int, Failure] = {}
 
-        def classify(job: Assignment) -> Hashable:
-            order = work.orders.get(job.version, NOTHING)
-            return order.pull, order.rate, self.trainer.mixes_rounds or (job.version, job.repeat)
+        def classify(job: JobAssignment) -> Hashable:
+            order = work.instructions.get(job.version, NO_INSTRUCTIONS)
+            return order.proximal_mu, order.lr_factor, self.trainer.can_mix_rounds_in_lane or (job.version, job.repeat)
 
-        for positions in _group_jobs(work.ahead, classify):
-            jobs = [work.ahead[position] for position in positions]
+        for positions in _group_jobs(work.early_jobs, classify):
+            jobs = [work.early_jobs[position] for position in positions]
             clients, slots = np.array([job.client for job in jobs]), np.array([job.slot for job in jobs])
-            for first in range(0, len(jobs), self.trainer.group):  # One lane at a time bounds the copies of models.
+            for first in range(
+                0, len(jobs), self.trainer.clients_per_call
+            ):  # One lane at a time bounds the copies of models.
                 lane, lane_clients = (
-                    jobs[first : first + self.trainer.group],
-                    clients[first : first + self.trainer.group],
+                    jobs[first : first + self.trainer.clients_per_call],
+                    clients[first : first + self.trainer.clients_per_call],
                 )
-                order = work.orders.get(lane[0].version, NOTHING)
+                order = work.instructions.get(lane[0].version, NO_INSTRUCTIONS)
                 delivery = UpdateDelivery(
                     self.trainer,
                     None,
@@ -163,8 +171,8 @@ class BufferedNode(Node):
                     lane_clients,
                     lane[0].version + 1,
                     timeout_s=self.timeout_s,
-                    struck=[failure for failure in struck if failure.client in lane_clients],
-                    given=partial(_add_draw_rounds, lane, partial(_convert_to_adjustments, order)),
+                    known_failures=[failure for failure in struck if failure.client in lane_clients],
+                    build_adjustments=partial(_add_draw_rounds, lane, partial(_convert_to_adjustments, order)),
                 )
                 failures = delivery.run(
                     partial(self._store_early_updates, delivery.params, lane_clients, slots[first:])
@@ -172,42 +180,42 @@ class BufferedNode(Node):
                 failed |= {jobs[int(clients.searchsorted(failure.client))].number: failure for failure in failures}
         return failed
 
-    def _gather_models(self, jobs: Sequence[Assignment], models: Mapping[int, Parameters]) -> Parameters:
+    def _gather_models(self, jobs: Sequence[JobAssignment], models: Mapping[int, Parameters]) -> Parameters:
         """Return the model from which the jobs start, on the training device, or one row per job if versions differ."""
         if len({job.version for job in jobs}) == 1:
-            return self.device.put_cached("model", models[jobs[0].version])
-        return self.device.put(np.stack([models[job.version] for job in jobs]))
+            return self.device.move_array_cached("model", models[jobs[0].version])
+        return self.device.move_array(np.stack([models[job.version] for job in jobs]))
 
     def _store_early_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
         positions = clients.searchsorted(lane.clients)
         slots_of_lane = slots[positions]
-        if MODELS in self.memories:
-            self.memories[MODELS].write(
+        if EARLY_MODELS in self.memories:
+            self.memories[EARLY_MODELS].write(
                 slots_of_lane, compute_trained_models(starts if starts.ndim == 1 else starts[positions], lane)
             )
-        self.memories[UPDATES].write(slots_of_lane, lane.deltas)
+        self.memories[EARLY_UPDATES].write(slots_of_lane, lane.deltas)
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
-        self.memories[STATISTICS].write(slots_of_lane, statistics.view(np.float32))
+        self.memories[EARLY_STATISTICS].write(slots_of_lane, statistics.view(np.float32))
 
-    def _read_early_updates(self, clients: Ids, jobs: Sequence[Assignment]) -> Iterator[LaneResult]:
+    def _read_early_updates(self, clients: Ids, jobs: Sequence[JobAssignment]) -> Iterator[LaneResult]:
         """Yield the stored updates of jobs that were trained early, in the same groups as if they were trained now."""
         slot_of = {job.client: job.slot for job in jobs}
-        for first in range(0, len(clients), self.trainer.group):
-            lane_clients = clients[first : first + self.trainer.group]
+        for first in range(0, len(clients), self.trainer.clients_per_call):
+            lane_clients = clients[first : first + self.trainer.clients_per_call]
             slots = np.array([slot_of[client] for client in lane_clients.tolist()])
-            losses, steps, examples = self.memories[STATISTICS].read(slots)[1].view(np.float64).T.copy()
-            deltas = self.memories[UPDATES].read(slots)[1]
+            losses, steps, examples = self.memories[EARLY_STATISTICS].read(slots)[1].view(np.float64).T.copy()
+            deltas = self.memories[EARLY_UPDATES].read(slots)[1]
             yield LaneResult(lane_clients, deltas, losses, steps.astype(np.int64), examples.astype(np.int64))
 
-    def store_last_seen(self, starts: Parameters, lane: LaneResult) -> None:
+    def store_last_trained_models(self, starts: Parameters, lane: LaneResult) -> None:
         """Store each client's newly trained model, so that `evaluate.last_seen` can evaluate it later.
 
         For jobs that were trained early, the model comes from a stored copy, because its base version may be gone.
         """
-        if not self._arriving_slots or MODELS not in self.memories:
-            return super().store_last_seen(starts, lane)
+        if not self._arriving_slots or EARLY_MODELS not in self.memories:
+            return super().store_last_trained_models(starts, lane)
         slots = np.array([self._arriving_slots[client] for client in lane.clients.tolist()])
-        return self.memories[LAST_SEEN].write(lane.clients, self.memories[MODELS].read(slots)[1])
+        return self.memories[LAST_SEEN].write(lane.clients, self.memories[EARLY_MODELS].read(slots)[1])
 
     def _select_arrivals(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
         """Return a task that covers only some of a server step's arriving updates, each from a different client.
@@ -216,24 +224,31 @@ class BufferedNode(Node):
         that no part follows.
         """
         clients = task.clients[positions]
-        sums: dict[str, Asked] = {}
+        sums: dict[str, SumRequest] = {}
         for name, request in task.sums.items():
             if request.over == "cohort":
-                sums[name] = request.at(positions)
+                sums[name] = request.select_clients(positions)
                 continue
             # A sum over all memories counts each client once: its last arrival, or else its memory.
             assert isinstance(request, LinearSum)
-            assert task.everyone is not None
+            assert task.all_clients is not None
             fresh, stale = request.fresh.copy(), request.stale.copy() if last and request.stale is not None else None
             superseded = np.append(task.clients[1:] == task.clients[:-1], False)[positions]
-            fresh[task.everyone.searchsorted(clients[superseded])] = 0.0
+            fresh[task.all_clients.searchsorted(clients[superseded])] = 0.0
             if stale is not None:
-                stale[task.everyone.searchsorted(delivered)] = 0.0
+                stale[task.all_clients.searchsorted(delivered)] = 0.0
             sums[name] = replace(request, fresh=fresh, stale=stale)
-        struck = tuple(failure for failure in task.struck if failure.client in clients)
-        return replace(task, clients=clients, sums=sums, struck=struck, order=task.order.at(positions), buffered=None)
+        struck = tuple(failure for failure in task.crashed if failure.client in clients)
+        return replace(
+            task,
+            clients=clients,
+            sums=sums,
+            crashed=struck,
+            instructions=task.instructions.select_clients(positions),
+            buffered=None,
+        )
 
-    def _sum_arrivals(self, part: Task, jobs: Sequence[Assignment], work: BufferedWork) -> Reply:
+    def _sum_arrivals(self, part: Task, jobs: Sequence[JobAssignment], work: BufferedWork) -> Reply:
         """Add a group of arriving updates to the requested sums, and return the reply for this group.
 
         Either all jobs of the group were trained early, or all of them train now from the same model version.
@@ -241,26 +256,26 @@ class BufferedNode(Node):
         stored = not jobs or jobs[0].slot >= 0
         self._arriving_slots = {job.client: job.slot for job in jobs if stored}
         if stored:
-            part = replace(part, order=NOTHING, struck=tuple(dict.fromkeys(part.struck)))
+            part = replace(part, instructions=NO_INSTRUCTIONS, crashed=tuple(dict.fromkeys(part.crashed)))
         started = self.begin_task(part if stored else _build_task_for_version(part, jobs[0], work))
         if (faults := self.faults) is not None:
             started.delivery.faults = lambda _, clients: faults(self._step, clients)
         if stored:
             return super().finish_task(started, self._read_early_updates(started.delivery.remaining_clients, jobs))
         if jobs[0].repeat:
-            started.delivery.given = partial(_add_draw_rounds, jobs, started.delivery.given)
+            started.delivery.build_adjustments = partial(_add_draw_rounds, jobs, started.delivery.build_adjustments)
         return super().finish_task(started)
 
 
 _NO_CLIENTS: Ids = np.zeros(0, np.int64)
 
 
-def _group_jobs(jobs: Sequence[Assignment], classify: Callable[[Assignment], Hashable]) -> list[list[int]]:
+def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment], Hashable]) -> list[list[int]]:
     """Group the indices of jobs so that no group has a client twice, and all jobs of a group have the same key.
 
     Each client's first job comes in the first groups, its second job in later ones, and so on.
 
-    >>> jobs = [Assignment(0, 7, 0), Assignment(1, 7, 1), Assignment(2, 8, 1), Assignment(3, 9, 0)]
+    >>> jobs = [JobAssignment(0, 7, 0), JobAssignment(1, 7, 1), JobAssignment(2, 8, 1), JobAssignment(3, 9, 0)]
     >>> _group_jobs(jobs, lambda job: job.version)
     [[0, 3], [2], [1]]
     """
@@ -272,21 +287,25 @@ def _group_jobs(jobs: Sequence[Assignment], classify: Callable[[Assignment], Has
     return [groups[key] for key in sorted(groups, key=lambda key: key[0])]
 
 
-def _build_task_for_version(part: Task, job: Assignment, work: BufferedWork) -> Task:
+def _build_task_for_version(part: Task, job: JobAssignment, work: BufferedWork) -> Task:
     """Convert a group of asynchronous jobs to an ordinary task that trains from the model version they received."""
-    order = replace(work.orders.get(job.version, NOTHING), numbers=part.order.numbers).sent()
-    return replace(part, round=job.version + 1, params=work.models[job.version], order=order)
+    order = replace(
+        work.instructions.get(job.version, NO_INSTRUCTIONS), per_client=part.instructions.per_client
+    ).to_float32()
+    return replace(part, round=job.version + 1, params=work.models[job.version], instructions=order)
 
 
-def _convert_to_adjustments(order: Order, clients: Ids) -> Given:
-    return Given(pull=order.pull, rate=order.rate)
+def _convert_to_adjustments(order: ClientInstructions, clients: Ids) -> TrainingAdjustments:
+    return TrainingAdjustments(proximal_mu=order.proximal_mu, lr_factor=order.lr_factor)
 
 
-def _add_draw_rounds(jobs: Sequence[Assignment], given: Callable[[Ids], Given] | None, clients: Ids) -> Given:
+def _add_draw_rounds(
+    jobs: Sequence[JobAssignment], given: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
+) -> TrainingAdjustments:
     """Return the training adjustments for some clients, with the round numbers that seed their jobs' random draws."""
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
-    return replace(PLAIN if given is None else given(clients), draws=draws)
+    return replace(NO_ADJUSTMENTS if given is None else given(clients), draws=draws)
 
 
 def _merge_replies(reply: Reply, part: Reply) -> Reply:
@@ -294,10 +313,13 @@ def _merge_replies(reply: Reply, part: Reply) -> Reply:
     return replace(
         reply,
         clients=np.concatenate([reply.clients, part.clients]),
-        sums={name: join(reply.sums[name], total) if reply.sums else total for name, total in part.sums.items()},
-        statistics=add(reply.statistics, part.statistics),
+        sums={
+            name: join_partial_replies(reply.sums[name], total) if reply.sums else total
+            for name, total in part.sums.items()
+        },
+        statistics=add_statistics(reply.statistics, part.statistics),
         failures=reply.failures + part.failures,
-        seconds=add(reply.seconds, part.seconds),
+        seconds=add_statistics(reply.seconds, part.seconds),
         scalars=reply.scalars + part.scalars,
         jobs=reply.jobs + part.jobs,
     )

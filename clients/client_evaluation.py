@@ -11,17 +11,17 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients import gpu
-from fedsim.clients.evaluation import ChunkResults, Evaluator, Runner
+from fedsim.clients.evaluation import ChunkResults, EvaluationRunner, Evaluator
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.choice import count_fitting
-from fedsim.core import ClientData, Examples, LocalWork, rng
+from fedsim.clients.kernels.choice import count_fitting_items
+from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
-from fedsim.task.metric import Measured
+from fedsim.task.metric import BatchStatistics
 
 DECILES = 10
 """The number of groups into which clients are sorted by their participation probability."""
-PERSONAL_CHUNK = 16
+MIN_FINE_TUNING_CHUNK = 16
 """The minimum number of clients that are sent to a worker at a time, when clients fine-tune before evaluation."""
 LAST_SEEN = "last_seen"
 """The name of the store for each client's last trained model. Only the parameters shared with the server are kept."""
@@ -37,12 +37,12 @@ def select_client_test_data(data: ClientData) -> Any | None:
     return getattr(data, "own_test", None)
 
 
-def sample_evaluation_clients(counts: npt.NDArray[np.int64], wanted: int | None, seed: int) -> Ids:
+def sample_evaluation_clients(counts: npt.NDArray[np.int64], sample_size: int | None, seed: int) -> Ids:
     """Return the sorted IDs of the clients to evaluate: all that have examples, or a seeded sample of `sample_size`."""
     eligible = np.flatnonzero(counts).astype(np.int64)
-    if wanted is None or wanted >= len(eligible):
+    if sample_size is None or sample_size >= len(eligible):
         return eligible
-    return np.sort(eligible[rng.stream(seed, "evaluate.clients").permutation(len(eligible))[:wanted]])
+    return np.sort(eligible[rng.create_generator(seed, "evaluate.clients").permutation(len(eligible))[:sample_size]])
 
 
 @dataclass(frozen=True)
@@ -62,46 +62,48 @@ class ClientEvaluator:
     evaluator: Evaluator
     metric: TaskMetric
     clients: Ids
-    personal: LocalWork | None = None
+    fine_tuning: LocalTrainingConfig | None = None
 
     @property
     def num_examples(self) -> int:
         """The total number of examples of all evaluated clients."""
         return int(_get_evaluation_data(self.evaluator).num_examples[self.clients].sum())
 
-    def evaluate(self, params: Parameters, run: Runner | None = None) -> Vector:
+    def evaluate(self, params: Parameters, run: EvaluationRunner | None = None) -> Vector:
         """Evaluate the model `params` on each client's examples, and return one metric value per client."""
         job = partial(_evaluate_batches, params=params, clients=self.clients)
         num_batches = -(-self.num_examples // self.evaluator.batch_size)
-        return add_measurements(self.metric, (run or self.evaluator.run)(job, num_batches), self.clients)
+        return combine_client_measurements(self.metric, (run or self.evaluator.run)(job, num_batches), self.clients)
 
-    def evaluate_fine_tuned(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
+    def evaluate_fine_tuned(self, params: Parameters, round: int, run: EvaluationRunner | None = None) -> Vector:
         """Fine-tune a copy of the model `params` on each client, evaluate it there, and return one value per client.
 
         Fine-tuning uses the learning rate of `round`, or that of round 1 if training has not started.
         """
-        assert self.personal is not None, "personal evaluation needs evaluate.personal_epochs"
+        assert self.fine_tuning is not None, "personal evaluation needs evaluate.personal_epochs"
         # A chunk is a whole number of lanes, because the last bits of an update can depend on the rest of its lane.
-        lane = self.evaluator.get_fine_tuning_trainer(self.personal).group
-        size = lane * -(-PERSONAL_CHUNK // lane)
+        lane = self.evaluator.get_fine_tuning_trainer(self.fine_tuning).clients_per_call
+        size = lane * -(-MIN_FINE_TUNING_CHUNK // lane)
         groups = np.split(self.clients, range(size, len(self.clients), size))
-        job = partial(_fine_tune_and_evaluate, params=params, groups=groups, work=self.personal, round=max(1, round))
-        return add_measurements(self.metric, (run or self.evaluator.run)(job, len(groups)), self.clients)
+        job = partial(_fine_tune_and_evaluate, params=params, groups=groups, work=self.fine_tuning, round=max(1, round))
+        return combine_client_measurements(self.metric, (run or self.evaluator.run)(job, len(groups)), self.clients)
 
 
-def add_measurements(metric: TaskMetric, parts: Iterable[tuple[int, Measured]], clients: Ids) -> Vector:
+def combine_client_measurements(
+    metric: TaskMetric, parts: Iterable[tuple[int, BatchStatistics]], clients: Ids
+) -> Vector:
     """Combine the per-batch measurements of each client in order, and return one metric value per client."""
-    totals: dict[int, Measured] = {}
+    totals: dict[int, BatchStatistics] = {}
     for client, part in parts:
         totals[client] = metric.add(totals[client], part) if client in totals else part
     return np.array([metric.value(totals[client]) for client in clients.tolist()])
 
 
-def score_own_models(
+def evaluate_client_models(
     evaluator: Evaluator,
     get_models: Callable[[Ids], Parameters],
     clients: Ids,
-    fine_tuning: LocalWork | None = None,
+    fine_tuning: LocalTrainingConfig | None = None,
     round: int = 1,
 ) -> Vector:
     """Evaluate each client's personalized model on that client's examples, and return one metric value per client.
@@ -111,20 +113,20 @@ def score_own_models(
     get_models : takes some client IDs and returns their full models, one row per client.
     fine_tuning : local training to apply to a copy of each model first, with the learning rate of `round`.
     """
-    size = count_fitting(_GROUP_BYTES, 4 * evaluator.layout.total)
+    size = count_fitting_items(_GROUP_BYTES, 4 * evaluator.layout.total_size)
     if fine_tuning is not None:
-        size = evaluator.get_fine_tuning_trainer(fine_tuning).group
+        size = evaluator.get_fine_tuning_trainer(fine_tuning).clients_per_call
     measurements = []
     with gpu.explaining_gpu_errors("while evaluating"):
         for first in range(0, len(clients), size):
             group = clients[first : first + size]
-            measurements += measure_own_models(evaluator, get_models(group), group, fine_tuning, max(1, round))
-    return add_measurements(evaluator.metrics[0], measurements, clients)
+            measurements += measure_client_models(evaluator, get_models(group), group, fine_tuning, max(1, round))
+    return combine_client_measurements(evaluator.metrics[0], measurements, clients)
 
 
-def measure_own_models(
-    evaluator: Evaluator, models: Parameters, clients: Ids, fine_tuning: LocalWork | None, round: int
-) -> list[tuple[int, Measured]]:
+def measure_client_models(
+    evaluator: Evaluator, models: Parameters, clients: Ids, fine_tuning: LocalTrainingConfig | None, round: int
+) -> list[tuple[int, BatchStatistics]]:
     """Evaluate each client's model on that client's examples, and return (client, measurement) for every batch.
 
     `models` has one row per client, or is a single vector if all clients use the same model. With `fine_tuning`, each
@@ -132,7 +134,7 @@ def measure_own_models(
     """
     rows = np.broadcast_to(models, (len(clients), models.shape[-1]))
 
-    def fine_tune(work: LocalWork) -> Iterator[Parameters]:
+    def fine_tune(work: LocalTrainingConfig) -> Iterator[Parameters]:
         for lane in evaluator.get_fine_tuning_trainer(work).train_lanes(models, clients, round):
             yield from compute_trained_models(rows[clients.searchsorted(lane.clients)], lane)
 
@@ -161,11 +163,11 @@ def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, c
 
 
 def _fine_tune_and_evaluate(
-    evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalWork, round: int
+    evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalTrainingConfig, round: int
 ) -> ChunkResults:
-    params = evaluator.arrays.put_cached("model", params)
+    params = evaluator.array_device.move_array_cached("model", params)
     measurements = [
-        pair for number in chunks for pair in measure_own_models(evaluator, params, groups[number], work, round)
+        pair for number in chunks for pair in measure_client_models(evaluator, params, groups[number], work, round)
     ]
     return ChunkResults(
         measurements
@@ -206,7 +208,7 @@ def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
     return Examples(rows.x[is_example], rows.y[is_example])
 
 
-def build_fine_tuning_config(work: LocalWork, epochs: int) -> LocalWork:
+def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int) -> LocalTrainingConfig:
     """Return the settings for fine-tuning before evaluation: the run's local training for `epochs` epochs.
 
     Update clipping and `carry_batches` are turned off.

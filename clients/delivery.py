@@ -21,12 +21,12 @@ from fedsim.clients.deadline import ClientTimeoutError, enforce_deadline
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.core import Failure
-from fedsim.core.client_hooks import Given
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.errors import PluginError, format_error, place_of_error
+from fedsim.plugins.errors import PluginError, format_error, locate_error
 
-Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
+FaultInjector = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 """A function that returns a round's injected faults, as a mask for each kind of fault.
 
 `crash` and `message_loss` lose the client's update, and `nan` corrupts it.
@@ -64,15 +64,15 @@ class UpdateDelivery:
     """
 
     trainer: Trainer
-    faults: Faults | None
+    faults: FaultInjector | None
     params: Parameters
     clients: Ids
     round: int
-    kept: npt.NDArray[np.float32] | None = None
+    optimizer_state: npt.NDArray[np.float32] | None = None
     timeout_s: float | None = field(default=None, kw_only=True)
-    struck: Sequence[Failure] = field(default=(), kw_only=True)
-    foreign: CustomWorkInputs | None = field(default=None, kw_only=True)
-    given: Callable[[Ids], Given] | None = field(default=None, kw_only=True)
+    known_failures: Sequence[Failure] = field(default=(), kw_only=True)
+    custom_inputs: CustomWorkInputs | None = field(default=None, kw_only=True)
+    build_adjustments: Callable[[Ids], TrainingAdjustments] | None = field(default=None, kw_only=True)
     buffers: npt.NDArray[np.float32] | None = field(default=None, kw_only=True)
     _nan_clients: Ids | None = field(default=None, init=False)
     _failures: list[Failure] = field(default_factory=list, init=False)
@@ -81,14 +81,14 @@ class UpdateDelivery:
     @cached_property
     def remaining_clients(self) -> Ids:
         """The IDs of the clients to train: all except those that failed earlier or are lost to an injected fault."""
-        self._failures += self.struck
-        failed = [failure.client for failure in self.struck]
+        self._failures += self.known_failures
+        failed = [failure.client for failure in self.known_failures]
         alive = np.setdiff1d(self.clients, failed) if failed else self.clients
         if self.faults is not None and len(alive):
             alive, self._nan_clients = self._inject_faults(self.faults, alive)
         return alive
 
-    def run(self, take: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> DeliveryResult:
+    def run(self, on_lane: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> DeliveryResult:
         """Train the clients in groups (lanes), and call `on_lane` with each group's valid results, in order of ID.
 
         Pass the results as `lanes` if `remaining_clients` are trained elsewhere, batched with the clients of other
@@ -103,11 +103,11 @@ class UpdateDelivery:
                 break
             valid = self._validate_updates(lane, self._nan_clients)
             if len(valid.clients):
-                take(valid)
+                on_lane(valid)
         self._failures.sort(key=lambda failure: failure.client)
         return DeliveryResult(tuple(self._failures), dict(self._statistics), train_s)
 
-    def _inject_faults(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
+    def _inject_faults(self, faults: FaultInjector, clients: Ids) -> tuple[Ids, Ids]:
         """Record the injected faults. Return the clients that still train, and those whose update becomes NaN."""
         masks = faults(self.round, clients)
         alive = np.ones(len(clients), bool)
@@ -141,7 +141,7 @@ class UpdateDelivery:
                 _raise_if_fatal(error)
                 rest = group[num_trained:]  # The earlier lanes have been yielded.
                 # Custom training runs one client at a time, so the error belongs to the next client.
-                if self.foreign is not None or len(rest) == 1:
+                if self.custom_inputs is not None or len(rest) == 1:
                     self._failures.append(_describe_failure(int(rest[0]), error))
                     pending = [rest[1:], *pending] if len(rest) > 1 else pending
                     continue
@@ -156,7 +156,7 @@ class UpdateDelivery:
         if self.timeout_s is None:
             return None
         return self.timeout_s * max(
-            1, min(num_remaining, self.trainer.group)
+            1, min(num_remaining, self.trainer.clients_per_call)
         )  # A lane gets the time of all its clients.
 
     def _try_training_alone(self, client: int) -> bool:
@@ -178,10 +178,10 @@ class UpdateDelivery:
             self.params if self.params.ndim == 1 else self.params[rows],
             group,
             self.round,
-            kept=None if self.kept is None else self.kept[rows],
+            optimizer_state=None if self.optimizer_state is None else self.optimizer_state[rows],
             buffers=None if self.buffers is None else self.buffers[rows],
-            given=self.given,
-            foreign=self.foreign,
+            build_adjustments=self.build_adjustments,
+            custom_inputs=self.custom_inputs,
         )
 
     def _validate_updates(self, lane: LaneResult, nan_clients: Ids | None) -> LaneResult:
@@ -190,7 +190,7 @@ class UpdateDelivery:
         if deltas.shape != (len(lane.clients), size):
             text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
             self._failures.extend(Failure(int(c), "shape", text) for c in lane.clients)
-            return lane.at(np.zeros(0, np.int64))
+            return lane.select_clients(np.zeros(0, np.int64))
         if nan_clients is not None:
             deltas[np.isin(lane.clients, nan_clients)] = np.nan
         # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
@@ -226,12 +226,12 @@ class UpdateDelivery:
             text = describe_nonfinite_entries(self.trainer.layout, np.asarray(update))
             self._failures.append(Failure(int(lane.clients[row]), "non-finite", text))
         valid = np.flatnonzero(finite)
-        return lane.at(valid), squares[valid]
+        return lane.select_clients(valid), squares[valid]
 
 
 def _raise_if_fatal(error: Exception) -> None:
     """Raise `error` again if it must stop the run because no client is at fault, as when the GPU is out of memory."""
-    if isinstance(error, (*gpu.FATAL, ExampleError)):
+    if isinstance(error, (*gpu.FATAL_ERRORS, ExampleError)):
         raise error
     if explained := gpu.explain_gpu_error(error, "while training"):
         raise explained from error
@@ -244,4 +244,4 @@ def _describe_failure(client: int, error: Exception) -> Failure:
     trace = "".join(traceback.format_exception(error)).strip()
     if isinstance(error, PluginError):
         return Failure(int(client), error.kind, f"{error}\n{error.details or trace}")
-    return Failure(int(client), "raised", f"{format_error(error)}\n{trace}" if place_of_error(error) else trace)
+    return Failure(int(client), "raised", f"{format_error(error)}\n{trace}" if locate_error(error) else trace)

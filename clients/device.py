@@ -26,9 +26,9 @@ from torch import Tensor
 Array = npt.NDArray[Any]
 """A NumPy array, or a `DeviceArray` that stands in for one."""
 
-KEEP_FREE = 0.5
+MIN_FREE_GPU_SHARE = 0.5
 """The fraction of GPU memory that must stay free for training when optional data is cached on the GPU."""
-FLOAT64_BYTES = 128 << 20
+FLOAT64_CHUNK_BYTES = 128 << 20
 """The size limit of the temporary float64 copy that is made when a large GPU array is summed."""
 
 _NAMES = ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")
@@ -43,15 +43,15 @@ def as_array(tensor: Tensor) -> Array:
 
 def as_tensor(array: Array) -> Tensor:
     """Return a writable array as a tensor that shares its memory; the inverse of `as_array`."""
-    return tensor if (tensor := gpu_tensor(array)) is not None else torch.from_numpy(array)
+    return tensor if (tensor := get_gpu_tensor(array)) is not None else torch.from_numpy(array)
 
 
-def gpu_tensor(array: object) -> Tensor | None:
+def get_gpu_tensor(array: object) -> Tensor | None:
     """Return the tensor of a `DeviceArray`, and None for anything else."""
     return array.tensor if isinstance(array, DeviceArray) else None
 
 
-def upload(array: Array, device: torch.device) -> Tensor:
+def upload_to_gpu(array: Array, device: torch.device) -> Tensor:
     """Copy a NumPy array to a GPU through pinned memory, which does not make the CPU wait for the GPU."""
     pinned = torch.empty(array.shape, dtype=_TORCH_DTYPES[array.dtype], pin_memory=True)
     np.copyto(pinned.numpy(), array)
@@ -66,23 +66,23 @@ class ArrayDevice:
         self.is_gpu = self.device.type != "cpu"
         self._cached: dict[str, tuple[Array, Array]] = {}
 
-    def put(self, array: Array) -> Array:
+    def move_array(self, array: Array) -> Array:
         """Return an array on the training device. It is copied only if it is not there yet."""
-        if not self.is_gpu or gpu_tensor(array) is not None:
+        if not self.is_gpu or get_gpu_tensor(array) is not None:
             return array
-        return as_array(upload(array, self.device))
+        return as_array(upload_to_gpu(array, self.device))
 
-    def put_cached(self, name: str, array: Array) -> Array:
+    def move_array_cached(self, name: str, array: Array) -> Array:
         """Return an array on the training device, and reuse the last copy made under `name` if the values are the same.
 
         Do not write to the result. With this cache, training and evaluation in one process share one GPU copy of the
         model. The cache compares values, not identities, because messages arrive in shared memory that the next round
         overwrites.
         """
-        if not self.is_gpu or gpu_tensor(array) is not None:
+        if not self.is_gpu or get_gpu_tensor(array) is not None:
             return array
         if name not in self._cached or not _are_bitwise_equal(self._cached[name][0], array):
-            self._cached[name] = array.copy(), self.put(array)
+            self._cached[name] = array.copy(), self.move_array(array)
         return self._cached[name][1]
 
     def has_free_memory(self, nbytes: int) -> bool:
@@ -91,7 +91,7 @@ class ArrayDevice:
             return False
         # The driver's figures include other processes, so hosts that share a GPU also share this budget.
         free, total = torch.cuda.mem_get_info(self.device)
-        return bool(free - nbytes >= KEEP_FREE * total)
+        return bool(free - nbytes >= MIN_FREE_GPU_SHARE * total)
 
     def allocate(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array | None:
         """Return an uninitialized array on the GPU, or None if that would leave too little GPU memory for training."""
@@ -229,7 +229,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         array = np.asarray(value)
         if not array.ndim:
             return torch.full((), array.astype(dtype).item(), dtype=torch_dtype, device=device)
-        return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(torch_dtype)
+        return upload_to_gpu(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(torch_dtype)
 
     def _convert_index(self, key: Any) -> Any:
         if isinstance(key, int | slice):
@@ -363,7 +363,7 @@ def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: n
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
     left, right = map(like.convert_operand, operands, dtypes)
-    columns = max(1, FLOAT64_BYTES // (8 * max(1, len(right))))
+    columns = max(1, FLOAT64_CHUNK_BYTES // (8 * max(1, len(right))))
     parts = torch.split(right, columns, 1)
     if subscripts == "i,ij->j":
         sums = [left.double() @ part.double() for part in parts]

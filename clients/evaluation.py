@@ -21,26 +21,26 @@ from torch import Tensor
 from fedsim.clients import gpu
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
-from fedsim.clients.kernels.convolution import choose_forward
+from fedsim.clients.kernels.convolution import choose_forward_function
 from fedsim.clients.kernels.feed import as_readonly_tensor, copy_to_tensor
-from fedsim.clients.numerics import pin_numerics
+from fedsim.clients.numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
-from fedsim.core import ClientData, Examples, FedsimError, LocalWork, ScenarioError, Targets, rng
+from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.input_fields import find_fields
+from fedsim.core.input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.buffers import ModuleBuffers
-from fedsim.models.modules.building import build, build_layout, list_trainable
-from fedsim.models.modules.frozen_memory import share_frozen
+from fedsim.models.modules.building import build_layout, build_model, list_trainable_parameters
+from fedsim.models.modules.frozen_memory import share_frozen_parameters
 from fedsim.models.modules.output_check import check_output, describe_model, reject_stateful_loss
-from fedsim.plugins.errors import place_of_error, wrap_user_error
+from fedsim.plugins.errors import locate_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.portable import release_freed_memory
 from fedsim.task import LearningTask
-from fedsim.task.metric import Measured
+from fedsim.task.metric import BatchStatistics
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
@@ -56,12 +56,12 @@ class ChunkResults:
     """
 
     results: list[Any]
-    independent: bool = True
+    is_independent: bool = True
 
 
-Job = Callable[["Evaluator", range], ChunkResults]
+EvaluationJob = Callable[["Evaluator", range], ChunkResults]
 """A picklable function that computes some numbered parts (chunks) of an evaluation with the given evaluator."""
-Runner = Callable[[Job, int], list[Any]]
+EvaluationRunner = Callable[[EvaluationJob, int], list[Any]]
 """A function that runs all parts of an evaluation, in this process or on workers, and returns the results in order."""
 
 
@@ -96,9 +96,9 @@ class Evaluator:
         sized_for: str | None = None,
         kernel: str = "sequential",
     ) -> None:
-        self.arrays = ArrayDevice(device) if isinstance(device, str) else device
-        self._device = self.arrays.device
-        pin_numerics(str(self._device))
+        self.array_device = ArrayDevice(device) if isinstance(device, str) else device
+        self._device = self.array_device.device
+        set_reproducible_numerics(str(self._device))
         self.data, self._config, self._seed = data, config, seed
         self._batch_size, self._sized_for = batch_size, sized_for or str(self._device)
         self._quadratic = None
@@ -111,24 +111,28 @@ class Evaluator:
                 "data: there is no test set, so the global model cannot be evaluated; provide test examples"
             )
         self._test = data.test
-        targets = Targets.of(data)
-        filled = (task or LearningTask()).filled(targets)
+        targets = TargetSpec.from_data(data)
+        filled = (task or LearningTask()).fill_defaults(targets)
         assert filled.loss is not None
         self._loss, self.metrics = filled.loss, filled.metrics or ()
-        outputs, fields = self._loss.outputs(targets), find_fields(data)
-        module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
-        share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
+        outputs, fields = self._loss.count_output_units(targets), find_input_fields(data)
+        module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
+        share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), describe_model(config, module)
         self.use_kernel(kernel)
         self.layout = build_layout(self._module, config.buffer_mode)
-        self._is_custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
-        self._module_buffers = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
+        self._is_custom = (
+            config.is_custom_module or self._loss.is_custom
+        )  # Only user code can draw random numbers in eval mode.
+        self._module_buffers = (
+            ModuleBuffers.from_module(self._module, config.buffer_mode) if config.is_custom_module else None
+        )
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
-        self._fine_tuning: tuple[LocalWork, Trainer] | None = None
+        self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
     def use_kernel(self, kernel: str) -> None:
         """Make evaluation compute convolutions like the named implementation of local training (kernel)."""
-        self._forward = choose_forward(self._module, kernel, self.data.input_shape)
+        self._forward = choose_forward_function(self._module, kernel, self.data.input_shape)
 
     @cached_property
     def batch_size(self) -> int:
@@ -139,11 +143,13 @@ class Evaluator:
         if self._batch_size is not None:
             return self._batch_size
         x = copy_to_tensor(self._test.x[:2], self._device)
-        if self._config.trained_by == "sequential":  # A pretrained model is slow, and one full-length row is enough.
+        if (
+            self._config.training_kernel_name == "sequential"
+        ):  # A pretrained model is slow, and one full-length row is enough.
             return choose_batch_size(measure_forward_bytes(self._module, torch.ones_like(x[:1])), self._sized_for)
         return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
 
-    def try_out(self) -> None:
+    def check_model_and_loss(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.
 
         Raises
@@ -158,14 +164,14 @@ class Evaluator:
             with rejecting_unseeded_generators():
                 output = check_output(self._module(x), self._name)
             generators.seed_from_key(_TRIAL_SEED, self._device)
-            loss_state = self._loss.remembered()
+            loss_state = self._loss.hash_internal_state()
             try:
-                losses = self._loss.of(output, y)
+                losses = self._loss.compute_per_example(output, y)
                 is_random = generators.has_drawn_since_seeding(_TRIAL_SEED, self._device)
                 reject_stateful_loss(self._loss, loss_state)
                 fits = losses.shape == (len(y),)
                 separate_losses = (
-                    torch.cat([self._loss.of(output[k : k + 1], y[k : k + 1]) for k in range(len(y))])
+                    torch.cat([self._loss.compute_per_example(output[k : k + 1], y[k : k + 1]) for k in range(len(y))])
                     if fits
                     else losses
                 )
@@ -182,7 +188,7 @@ class Evaluator:
                 f"whether outputs of shape {tuple(output.shape)} are broadcast over targets of shape {tuple(y.shape)}"
             )
 
-    def evaluate(self, params: Parameters, run: Runner | None = None) -> dict[str, float]:
+    def evaluate(self, params: Parameters, run: EvaluationRunner | None = None) -> dict[str, float]:
         """Return the test loss and the metrics of the model with the flat parameter vector `params`, in eval mode.
 
         `run` can spread the test batches over worker processes. By default, they run in this process.
@@ -199,11 +205,11 @@ class Evaluator:
             results[metric.name] = metric.value(reduce(metric.add, (measured[index] for _, measured in batches)))
         return results
 
-    def run(self, job: Job, count: int) -> list[Any]:
+    def run(self, job: EvaluationJob, count: int) -> list[Any]:
         """Run all `count` parts (chunks) of an evaluation in this process, and return their results in order."""
         return job(self, range(count)).results
 
-    def run_on_host(self, job: Job, chunks: range) -> ChunkResults:
+    def run_on_host(self, job: EvaluationJob, chunks: range) -> ChunkResults:
         """Run a part of an evaluation in a worker process, and convert exceptions to errors with a clear message.
 
         Raises
@@ -218,11 +224,11 @@ class Evaluator:
         except FedsimError:
             raise
         except Exception as error:
-            if not place_of_error(error):
+            if not locate_error(error):
                 raise
             raise wrap_user_error("evaluation", error) from error
 
-    def for_cluster(self, weights: Vector) -> Evaluator:
+    def with_client_weights(self, weights: Vector) -> Evaluator:
         """Return an evaluator that weights the clients by `weights`, for example to evaluate one cluster of clients.
 
         Only a quadratic objective depends on the weights. For any other problem, this returns the same evaluator.
@@ -243,25 +249,25 @@ class Evaluator:
 
         `check=False` skips the test of whether the batches affected each other.
         """
-        measurements: list[tuple[int, Measured]] = []
+        measurements: list[tuple[int, BatchStatistics]] = []
         with self._loaded_model(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
                 output = self._forward(copy_to_tensor(examples.x, self._device))
                 boundaries = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
                 for first, last in pairwise(boundaries):
-                    metric_inputs = self._loss.read(output[first:last], y[first:last])
+                    metric_inputs = self._loss.reshape_for_metrics(output[first:last], y[first:last])
                     measurements.append((int(owners[first]), self.metrics[0].measure(*metric_inputs)))
             return ChunkResults(measurements, check and is_independent())
 
-    def get_fine_tuning_trainer(self, work: LocalWork) -> Trainer:
+    def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
         if self._fine_tuning is None or self._fine_tuning[0] != work:
-            seed = rng.digest(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
+            seed = rng.derive_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
             model_seed = seed if work.began_in_old_release else self._seed
             trainer = Trainer(self._config, work, self.data, model_seed, str(self._device), self._loss)
-            self._fine_tuning = work, trainer.with_work(work, seed)
+            self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
 
     def _evaluate_test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
@@ -274,9 +280,11 @@ class Evaluator:
             for number in chunks:
                 x, y = self._get_test_batch(number)
                 output = self._forward(x)
-                counted = self._loss.counted(y).double()
-                losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
-                metric_inputs = self._loss.read(output, y)
+                counted = self._loss.compute_example_weights(y).double()
+                losses.append(
+                    torch.stack([(self._loss.compute_per_example(output, y).double() * counted).sum(), counted.sum()])
+                )
+                metric_inputs = self._loss.reshape_for_metrics(output, y)
                 measured.append([metric.measure(*metric_inputs) for metric in self.metrics])
                 is_large = x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
                 del x, output, metric_inputs  # Free large images and logits before the next batch is computed.
@@ -290,7 +298,7 @@ class Evaluator:
             rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
             x, y = self._test.x[rows], self._test.y[rows]
             batch = copy_to_tensor(x, self._device), copy_to_tensor(y, self._device)
-            if not self.arrays.has_free_memory(0):  # The batch is already allocated.
+            if not self.array_device.has_free_memory(0):  # The batch is already allocated.
                 return batch
             self._cached_batches[number] = batch
         features, targets = self._cached_batches[number]
@@ -302,15 +310,15 @@ class Evaluator:
 
         Yield a function that returns whether the generators and the buffers are still unchanged.
         """
-        key = rng.digest(self._seed, "draws")
+        key = rng.derive_key(self._seed, "draws")
         with torch.no_grad(), generators.restoring_generators(self._device) if self._is_custom else nullcontext():
             if self._is_custom:
                 generators.seed_from_key(key, self._device)
-            flat = as_readonly_tensor(self.arrays.put_cached("model", params), self._device)
+            flat = as_readonly_tensor(self.array_device.move_array_cached("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
             if self._module_buffers is not None:
                 self._module_buffers.load(buffers)
-            for weight, part in zip(list_trainable(self._module), parts, strict=True):
+            for weight, part in zip(list_trainable_parameters(self._module), parts, strict=True):
                 weight.copy_(part.view(weight.shape))
 
             def is_unchanged() -> bool:
@@ -321,13 +329,13 @@ class Evaluator:
             yield is_unchanged
 
 
-def rename_to_metrics(found: Mapping[str, float]) -> dict[str, float]:
+def rename_to_metrics(results: Mapping[str, float]) -> dict[str, float]:
     """Rename the results of an evaluation to the metric names that a run reports.
 
     >>> rename_to_metrics({"loss": 0.5, "r2": 0.9}), rename_to_metrics({"loss": 0.5, "distance": 2.0})
     ({'test_loss': 0.5, 'test_r2': 0.9}, {'test_loss': 0.5, 'distance': 2.0})
     """
-    return {name if name == "distance" else f"test_{name}": float(value) for name, value in found.items()}
+    return {name if name == "distance" else f"test_{name}": float(value) for name, value in results.items()}
 
 
 class QuadraticObjective:

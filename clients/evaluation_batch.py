@@ -13,12 +13,12 @@ from torch import Tensor, nn
 
 from fedsim.models.modules import generators
 from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.trial import restoring_module
+from fedsim.models.modules.trial import restoring_module_tensors
 
-USUAL_ROWS = 512
-USUAL_BYTES = 512 << 20
-"""An evaluation batch has `USUAL_ROWS` examples if they need at most this many bytes."""
-REDUCED_BYTES = {"cpu": 64 << 20, "cuda": 512 << 20}
+DEFAULT_BATCH_SIZE = 512
+MAX_DEFAULT_BATCH_BYTES = 512 << 20
+"""An evaluation batch has `DEFAULT_BATCH_SIZE` examples if they need at most this many bytes."""
+REDUCED_BATCH_BYTES = {"cpu": 64 << 20, "cuda": 512 << 20}
 """The bytes of an evaluation batch when examples are large. A few large examples already keep a CPU core busy."""
 
 
@@ -28,9 +28,9 @@ def choose_batch_size(example_bytes: int, device: str = "cpu") -> int:
     >>> choose_batch_size(10_000), choose_batch_size(2_000_000), choose_batch_size(100_000_000)
     (512, 33, 1)
     """
-    if USUAL_ROWS * example_bytes <= USUAL_BYTES:
-        return USUAL_ROWS
-    return max(1, REDUCED_BYTES[torch.device(device).type] // example_bytes)
+    if DEFAULT_BATCH_SIZE * example_bytes <= MAX_DEFAULT_BATCH_BYTES:
+        return DEFAULT_BATCH_SIZE
+    return max(1, REDUCED_BATCH_BYTES[torch.device(device).type] // example_bytes)
 
 
 def measure_example_bytes(module: nn.Module, x: Tensor) -> int:
@@ -38,7 +38,7 @@ def measure_example_bytes(module: nn.Module, x: Tensor) -> int:
 
     The module must be in eval mode. It is unchanged afterward.
     """
-    with generators.restoring_generators(x.device), restoring_module(module):
+    with generators.restoring_generators(x.device), restoring_module_tensors(module):
         nbytes = measure_forward_bytes(module, x.clone())
         if not x.is_floating_point():
             # Padding may be trimmed from token ids, so also measure rows of full length. A model may reject them.

@@ -18,11 +18,11 @@ import numpy.typing as npt
 from fedsim.core import rng
 
 Rows = npt.NDArray[np.float32]
-Stored = npt.NDArray[Any]
+EncodedRows = npt.NDArray[Any]
 Ids = npt.NDArray[np.int64]
 MemoryType = Literal["float32", "bfloat16", "int8"]
 
-KINDS: dict[MemoryType, str] = {"float32": "<f4", "bfloat16": "<u2", "int8": "|u1"}
+CHECKPOINT_DTYPES: dict[MemoryType, str] = {"float32": "<f4", "bfloat16": "<u2", "int8": "|u1"}
 """The NumPy dtype with which each storage format is written to checkpoints."""
 SCALE_BYTES = 4
 
@@ -52,7 +52,7 @@ def to_int8(values: Rows, key: int, clients: Ids) -> npt.NDArray[np.uint8]:
     [[0.0, 127.0, -5.0]]
     """
     scales = (np.max(np.abs(values), axis=1, initial=0.0) / np.float32(127))[:, None]
-    noise = rng.uniform_rows(key, clients, np.arange(values.shape[1], like=values))
+    noise = rng.draw_uniform_rows(key, clients, np.arange(values.shape[1], like=values))
     ratios = np.where(scales > 0, values / np.where(scales > 0, scales, 1.0), 0.0)
     # Rounding can raise the largest entry to 128, which would wrap around.
     quantized = np.minimum(np.maximum(np.floor(ratios + noise), -127), 127).astype(np.int8)
@@ -73,25 +73,25 @@ class StorageFormat:
 
     def __init__(self, dtype: MemoryType, size: int, seed: int, name: str) -> None:
         self.dtype = dtype
-        self.saved_kind = np.dtype(KINDS[dtype])
-        self.kind: np.dtype[Any] = np.dtype(np.int16) if dtype == "bfloat16" else self.saved_kind
+        self.file_dtype = np.dtype(CHECKPOINT_DTYPES[dtype])
+        self.memory_dtype: np.dtype[Any] = np.dtype(np.int16) if dtype == "bfloat16" else self.file_dtype
         self.width = size + (SCALE_BYTES if dtype == "int8" else 0)
         self._seed, self._purpose = seed, f"memory {name}"
 
     @property
     def row_bytes(self) -> int:
         """The number of bytes needed to store one client's vector."""
-        return self.width * self.kind.itemsize
+        return self.width * self.memory_dtype.itemsize
 
-    def encode(self, rows: Rows, clients: Ids, round: int) -> Stored:
+    def encode(self, rows: Rows, clients: Ids, round: int) -> EncodedRows:
         """Convert float32 vectors, one row per client, to the storage format."""
         if self.dtype == "float32":
             return rows
         if self.dtype == "bfloat16":
             return to_bfloat16(rows)
-        return to_int8(rows, rng.digest(self._seed, self._purpose, round), clients)
+        return to_int8(rows, rng.derive_key(self._seed, self._purpose, round), clients)
 
-    def decode(self, stored: Stored) -> Rows:
+    def decode(self, stored: EncodedRows) -> Rows:
         """Convert stored vectors, one row per client, back to float32."""
         if self.dtype == "float32":
             return stored
@@ -102,6 +102,6 @@ class StorageFormat:
         return self.decode(self.encode(rows, clients, round))
 
 
-def row_bytes(size: int, dtype: MemoryType) -> int:
+def count_row_bytes(size: int, dtype: MemoryType) -> int:
     """Return the bytes of one client's stored vector of `size` parameters."""
     return StorageFormat(dtype, size, 0, "").row_bytes

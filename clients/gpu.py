@@ -17,7 +17,7 @@ class NondeterministicError(ScenarioError):
     """Raised if `engine.deterministic` is true and the model uses an operation that is not deterministic on a GPU."""
 
 
-FATAL = (CapacityError, NondeterministicError)
+FATAL_ERRORS = (CapacityError, NondeterministicError)
 """The errors that stop a run regardless of `on_client_error`, because no client is at fault."""
 
 # An allocation can also fail outside PyTorch's allocator: that of a CUDA context, or one inside cuBLAS or cuDNN.
@@ -73,7 +73,7 @@ def get_gpu_memory_bytes() -> int:
     return int(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory)
 
 
-def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | None:
+def explain_gpu_error(error: BaseException, activity: str = "") -> FedsimError | None:
     """Translate a known GPU failure, such as running out of memory, into an error that tells the user what to do.
 
     The causes of `error` are examined too. Return None for any other error. `activity` says what was running, such as
@@ -83,13 +83,13 @@ def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | No
     seen: set[int] = set()
     while cause is not None and id(cause) not in seen:
         seen.add(id(cause))
-        if isinstance(cause, FATAL):
+        if isinstance(cause, FATAL_ERRORS):
             return None
         # Match the text, because the error of a Flower app arrives as a message and has no type.
         text = _first_line(cause)
         if isinstance(cause, torch.OutOfMemoryError) or _OUT_OF_MEMORY.search(text):
             return CapacityError(
-                f"out of memory on cuda{doing and ' '}{doing} ({text.partition('. GPU')[0]}); lower client.lane_bytes "
+                f"out of memory on cuda{activity and ' '}{activity} ({text.partition('. GPU')[0]}); lower client.lane_bytes "
                 "or client.batch_size, use fewer engine.hosts on each GPU, or use a smaller model"
             )
         if operation := _NONDETERMINISTIC.search(text):
@@ -107,12 +107,12 @@ def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | No
 
 
 @contextmanager
-def explaining_gpu_errors(doing: str = "") -> Iterator[None]:
+def explaining_gpu_errors(activity: str = "") -> Iterator[None]:
     """Replace known GPU failures inside a `with` block, such as running out of memory, with errors that give advice."""
     try:
         yield
     except Exception as error:
-        explained = explain_gpu_error(error, doing)
+        explained = explain_gpu_error(error, activity)
         if explained is None:
             raise
         raise explained from error

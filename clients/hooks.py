@@ -12,13 +12,13 @@ from typing import cast
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device import Array, gpu_tensor
+from fedsim.clients.device import Array, get_gpu_tensor
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.training import Trainer
-from fedsim.core import ClientHalf, Task
-from fedsim.core.client_hooks import Before, Given, Trained
+from fedsim.core import ClientHooks, Task
+from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Ids
 from fedsim.plugins.extension_point import copy_for_plugin
 
@@ -28,35 +28,37 @@ class _StartedLane:
     """The hook inputs of a group of clients that is training, and the term that each hook added to their gradients."""
 
     clients: Ids
-    before: Before
+    before: HookInputs
     shifts: Sequence[Rows | None]
 
 
-class ClientHooks:
+class ClientHookRunner:
     """Calls a strategy's client-side hooks for one group of clients (a node), and supplies their stored vectors."""
 
-    def __init__(self, halves: Sequence[ClientHalf], trainer: Trainer, memories: Mapping[str, Memory]) -> None:
-        self.parts, self._trainer, self._memories = halves, trainer, memories
-        self.there = bool(halves)
-        self._needs_gradients = any(hook.gradients for hook in halves)
-        self._needs_fisher = any(hook.informed for hook in halves)
+    def __init__(self, hooks: Sequence[ClientHooks], trainer: Trainer, memories: Mapping[str, Memory]) -> None:
+        self.hooks, self._trainer, self._memories = hooks, trainer, memories
+        self.has_hooks = bool(hooks)
+        self._needs_gradients = any(hook.needs_full_gradient for hook in hooks)
+        self._needs_fisher = any(hook.needs_fisher for hook in hooks)
         self._started_lanes: dict[int, _StartedLane] = {}
         self._last_lane: _StartedLane | None = None
-        self.names = tuple(name for hook in halves for name in hook.memories)
-        assert len(set(self.names)) == len(self.names), f"two hooks store vectors of the same name: {self.names}"
+        self.memory_names = tuple(name for hook in hooks for name in hook.stored_vectors)
+        assert len(set(self.memory_names)) == len(self.memory_names), (
+            f"two hooks store vectors of the same name: {self.memory_names}"
+        )
 
-    def make_input_builder(self, task: Task) -> Callable[[Ids], Given] | None:
+    def make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
         """Return a function that calls the `before_training` hooks for some clients and merges their adjustments.
 
         Return None if the strategy does not modify local training in this round.
         """
         self._started_lanes, self._last_lane = {}, None
-        if not self.parts and task.order.empty:
+        if not self.hooks and task.instructions.is_empty:
             return None
 
-        def build_adjustments(clients: Ids) -> Given:
+        def build_adjustments(clients: Ids) -> TrainingAdjustments:
             lane = self._build_hook_inputs(task, clients)
-            parts = [hook.begin(copy_for_plugin(hook, lane)) for hook in self.parts]
+            parts = [hook.before_training(copy_for_plugin(hook, lane)) for hook in self.hooks]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients identify them.
                 self._started_lanes[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
@@ -65,55 +67,62 @@ class ClientHooks:
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
             shift = _cast_to_float32(sum(shifts[1:], shifts[0])) if shifts else None
             start = _cast_to_float32(starts[0]) if starts else None
-            pace = next((part.pace for part in parts if part.pace is not None), None)
-            if pace is not None and (last := gpu_tensor(pace.last)) is not None:
-                pace = replace(pace, last=cast(Array, last))  # On a GPU, `AdaptiveRates` needs a tensor.
-            relative = any(part.relative for part in parts)
-            return Given(shift, start, task.order.pull, task.order.rate, pace=pace, relative=relative)
+            pace = next((part.adaptive_lr for part in parts if part.adaptive_lr is not None), None)
+            if pace is not None and (last := get_gpu_tensor(pace.server_update)) is not None:
+                pace = replace(pace, server_update=cast(Array, last))  # On a GPU, `AdaptiveLrScheduler` needs a tensor.
+            relative = any(part.delta_from_start for part in parts)
+            return TrainingAdjustments(
+                shift,
+                start,
+                task.instructions.proximal_mu,
+                task.instructions.lr_factor,
+                adaptive_lr=pace,
+                delta_from_start=relative,
+            )
 
         return build_adjustments
 
-    def call_remember_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
+    def call_after_training_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
         """Call the `after_training` hooks for a trained group of clients, and return their float32 vectors by name.
 
         `computed` holds the updates before compression, and `lane.deltas` holds the updates as the server decodes them.
         """
-        if not self.parts:
+        if not self.hooks:
             return {}
         started = self._started_lanes.pop(int(lane.clients[0]), None)
         if started is None or not _are_same_clients(started.clients, lane.clients):  # A client of the lane has failed.
-            started = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.parts))
+            started = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.hooks))
         self._last_lane, before, shifts = started, started.before, started.shifts
-        effective_lr = task.order.rate * self._trainer.compute_effective_step_size(task.round, lane.steps)
-        trained = task.params, lane.deltas, lane.clients, lane.personal
+        effective_lr = task.instructions.lr_factor * self._trainer.compute_effective_step_size(task.round, lane.steps)
+        trained = task.params, lane.deltas, lane.clients, lane.personal_state
         fisher = self._trainer.compute_fisher(*trained) if self._needs_fisher else None
         vectors: dict[str, Rows] = {}
-        sent = {request.vector for request in task.sums.values()}
-        for hook, shift in zip(self.parts, shifts, strict=True):
+        sent = {request.uploaded_vector for request in task.sums.values()}
+        for hook, shift in zip(self.hooks, shifts, strict=True):
             # A memory that is sent follows the client's true update. The server derives any other memory from the
             # update that it has decoded, so the client must do the same.
-            deltas = computed if sent.intersection(hook.memories) else lane.deltas
-            returned = hook.remember(
-                *copy_for_plugin(hook, (before, Trained(deltas, lane.steps, effective_lr, shift, fisher)))
+            deltas = computed if sent.intersection(hook.stored_vectors) else lane.deltas
+            returned = hook.after_training(
+                *copy_for_plugin(hook, (before, TrainedClients(deltas, lane.steps, effective_lr, shift, fisher)))
             )
             vectors |= {name: _cast_to_float32(rows) for name, rows in returned.items()}
-        missing = set(self.names) - set(vectors)
+        missing = set(self.memory_names) - set(vectors)
         assert not missing, (
             f"a client hook declares the stored vectors {sorted(missing)}, but `after_training` does not return them"
         )
         return vectors
 
-    def read(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
+    def read_memory(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return which of the clients have a stored vector called `name`, and these vectors.
 
         Vectors that were already read for the hooks of the same clients are reused.
         """
         if (
             self._last_lane is not None
-            and name in self._last_lane.before.own
+            and name in self._last_lane.before.stored
             and _are_same_clients(self._last_lane.clients, clients)
         ):
-            return np.arange(len(clients)), self._last_lane.before.own[name]
+            return np.arange(len(clients)), self._last_lane.before.stored[name]
         return self._memories[name].read(clients)
 
     def get_server_copy(self, name: str) -> Rows | None:
@@ -121,25 +130,25 @@ class ClientHooks:
 
         Compression encodes the change from this copy. Return None if no hook stores a vector called `name`.
         """
-        hook = next((hook for hook in self.parts if name in hook.memories), None)
+        hook = next((hook for hook in self.hooks if name in hook.stored_vectors), None)
         if hook is None or self._last_lane is None:
             return None
-        return _cast_to_float32(hook.known(copy_for_plugin(hook, self._last_lane.before))[name])
+        return _cast_to_float32(hook.get_reference_vectors(copy_for_plugin(hook, self._last_lane.before))[name])
 
-    def _build_hook_inputs(self, task: Task, clients: Ids) -> Before:
+    def _build_hook_inputs(self, task: Task, clients: Ids) -> HookInputs:
         own, seen = {}, np.zeros(len(clients), bool)
-        for name in self.names:
+        for name in self.memory_names:
             positions, rows = self._memories[name].read(clients)
             own[name], seen[positions] = _scatter_rows(rows, positions, len(clients)), True
         cohort_rows = np.searchsorted(task.clients, clients)
-        return Before(
+        return HookInputs(
             round=task.round,
             params=task.params[: self._trainer.layout.size],
-            own=own,
-            seen=seen,
-            shared=task.order.shared,
-            numbers={name: values[cohort_rows] for name, values in task.order.numbers.items()},
-            rate=task.order.rate * self._trainer.get_learning_rate(task.round),
+            stored=own,
+            has_stored=seen,
+            shared=task.instructions.shared,
+            per_client={name: values[cohort_rows] for name, values in task.instructions.per_client.items()},
+            lr=task.instructions.lr_factor * self._trainer.get_learning_rate(task.round),
             gradient=self._trainer.compute_full_gradients(task.params, clients, task.round)
             if self._needs_gradients
             else None,

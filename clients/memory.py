@@ -22,11 +22,11 @@ from fedsim.clients.formats import Ids, MemoryType, Rows, StorageFormat
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""
 Slots = list[int]
-Places = dict[int, int]
+SlotsByClient = dict[int, int]
 """Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
 
 
-def _sort_clients_and_slots(places: Places) -> tuple[Ids, Slots]:
+def _sort_clients_and_slots(places: SlotsByClient) -> tuple[Ids, Slots]:
     """Return the sorted IDs of the clients that have a stored vector, and the row number (slot) of each vector."""
     clients = sorted(places)
     return np.array(clients, np.int64), [places[client] for client in clients]
@@ -62,8 +62,8 @@ class Memory:
         self._blocks: list[Array] = []
         self._host_blocks = 0
         self._free: list[int] = []
-        self._committed: Places = {}
-        self._pending: Places = {}
+        self._committed: SlotsByClient = {}
+        self._pending: SlotsByClient = {}
         self._round = 0
         self.reads_pending = False
         """Whether `read` sees uncommitted writes. In asynchronous training, a client can send twice in one step."""
@@ -87,7 +87,7 @@ class Memory:
     def _block_bytes(self) -> int:
         return self._rows_per_block * self._format.row_bytes
 
-    def open(self, round: int) -> None:
+    def begin_round(self, round: int) -> None:
         """Start a round: commit the vectors written in an earlier round, or discard those of an earlier attempt."""
         if round == self._round:
             self._free += self._pending.values()
@@ -102,7 +102,7 @@ class Memory:
         self._committed |= self._pending
         self._pending = {}
 
-    def stored(self, clients: Ids, deltas: Rows) -> Rows:
+    def round_to_storage_format(self, clients: Ids, deltas: Rows) -> Rows:
         """Return the clients' vectors with the rounding that storing them as bfloat16 or int8 would cause."""
         return self._format.round_trip(deltas, clients, self._round)
 
@@ -113,7 +113,9 @@ class Memory:
         if self.reads_pending and self._pending:
             slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
             slots = dict(sorted(slots.items()))
-        return np.array([*slots], np.int64), self._format.decode(self._device.put(self._copy_rows([*slots.values()])))
+        return np.array([*slots], np.int64), self._format.decode(
+            self._device.move_array(self._copy_rows([*slots.values()]))
+        )
 
     def contains(self, clients: Ids) -> npt.NDArray[np.bool_]:
         """Return a boolean mask that says which of the clients have a committed stored vector."""
@@ -140,7 +142,7 @@ class Memory:
                 block_clients, self._format.encode(rows, block_clients, self._round)
             )
 
-    def _write_to_free_slots(self, clients: Ids, stored: Array) -> Places:
+    def _write_to_free_slots(self, clients: Ids, stored: Array) -> SlotsByClient:
         """Copy encoded vectors into unused rows of the storage, and return each client's row number (slot)."""
         while len(self._free) < len(stored):
             self._add_block()
@@ -157,7 +159,7 @@ class Memory:
     def _copy_rows(self, slots: Slots) -> Array:
         """Return a copy of the stored vectors with the given row numbers, without decoding them."""
         if not slots:
-            return np.empty((0, self._format.width), self._format.kind)
+            return np.empty((0, self._format.width), self._format.memory_dtype)
         if len(self._blocks) == 1:  # One call copies all rows.
             rows: Array = self._blocks[0][slots]
             return rows
@@ -166,7 +168,7 @@ class Memory:
     def commit_or_roll_back(self, round: int) -> None:
         """Bring the stored vectors to the end of `round`: commit that round's writes, or discard a later round's."""
         if self._round > round:
-            self.open(self._round)  # Opening a round again discards its writes.
+            self.begin_round(self._round)  # Opening a round again discards its writes.
             self._round = round
         else:
             self.commit()
@@ -183,7 +185,7 @@ class Memory:
         np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._committed)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
-            header = {"descr": self._format.saved_kind.str, "fortran_order": False, "shape": shape}
+            header = {"descr": self._format.file_dtype.str, "fortran_order": False, "shape": shape}
             np.lib.format.write_array_header_2_0(file, header)  # np.save would need all rows in one array.
             for _, row in self.items():
                 file.write(row.tobytes())
@@ -205,7 +207,7 @@ class Memory:
         arrays: dict[str, Array] = {"round": np.array([self._round], np.int64)}
         for prefix, slot_of in (("", self._committed), ("pending_", self._pending)):
             arrays[f"{prefix}ids"], slots = _sort_clients_and_slots(slot_of)
-            arrays[f"{prefix}rows"] = np.asarray(self._copy_rows(slots)).view(self._format.saved_kind)
+            arrays[f"{prefix}rows"] = np.asarray(self._copy_rows(slots)).view(self._format.file_dtype)
         return arrays
 
     def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
@@ -215,15 +217,15 @@ class Memory:
         self._committed = self._write_to_free_slots(snapshot["ids"], snapshot["rows"])
         self._pending = self._write_to_free_slots(snapshot["pending_ids"], snapshot["pending_rows"])
 
-    def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    def compute_weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Return the sum of all clients' stored vectors, each multiplied by `weights[client]`, in order of client ID.
 
         `memory.audit` compares this sum with the server's running mean.
         """
-        total = self._device.put(np.zeros(self.size))
+        total = self._device.move_array(np.zeros(self.size))
         for client, stored in self.items():
             if weights[client] != 0.0:
-                total += weights[client] * self._format.decode(self._device.put(stored[None]))[0]
+                total += weights[client] * self._format.decode(self._device.move_array(stored[None]))[0]
         return np.asarray(total)
 
     def _get_row(self, slot: int) -> Array:
@@ -233,7 +235,7 @@ class Memory:
     def _add_block(self) -> None:
         """Allocate storage for more vectors, on the GPU if it has enough free memory."""
         shape = (self._rows_per_block, self._format.width)
-        block = self._device.allocate(shape, self._format.kind)
+        block = self._device.allocate(shape, self._format.memory_dtype)
         first = len(self._blocks) * self._rows_per_block
         self._blocks.append(self._allocate_host_block(shape) if block is None else block)
         # Slots are taken from the end of the list. In descending order the lowest goes first, and rows are adjacent.
@@ -246,11 +248,11 @@ class Memory:
             offset = self._host_blocks * self._block_bytes
             with self.path.open("ab") as file:
                 file.truncate(offset + self._block_bytes)  # A sparse file: the disk fills as rows are written.
-            block = np.memmap(self.path, self._format.kind, "r+", offset, shape)
+            block = np.memmap(self.path, self._format.memory_dtype, "r+", offset, shape)
         elif self._host_blocks:
-            block = np.empty(shape, self._format.kind)
+            block = np.empty(shape, self._format.memory_dtype)
         else:
             # NumPy would ask for huge pages, which costs 2 MB for the first row of each node of each run in a study.
-            block = np.ndarray(shape, self._format.kind, mmap(-1, max(1, self._block_bytes), MAP_PRIVATE))
+            block = np.ndarray(shape, self._format.memory_dtype, mmap(-1, max(1, self._block_bytes), MAP_PRIVATE))
         self._host_blocks += 1
         return block

@@ -20,38 +20,54 @@ from fedsim.clients.client_evaluation import (
     LAST_SEEN,
     build_fine_tuning_config,
     compute_trained_models,
-    score_own_models,
+    evaluate_client_models,
 )
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import Faults, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, UpdateDelivery
 from fedsim.clients.device import CPU, ArrayDevice
-from fedsim.clients.evaluation import ChunkResults, Evaluator, Job
+from fedsim.clients.evaluation import ChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.formats import Rows
-from fedsim.clients.hooks import ClientHooks
+from fedsim.clients.hooks import ClientHookRunner
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, LaneResults
 from fedsim.clients.memory import Memory
-from fedsim.clients.paused import PausedEntries
-from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.paused import PausedParameters
+from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.sketch import RandomProjection
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
-from fedsim.core import ClientHalf, Failure, Reply, Task
-from fedsim.core.client_hooks import AHEAD, NOTHING, OWN_MODEL, PLAIN, Given, Order
+from fedsim.clients.uplink import LAST_SENT_ROUND, UplinkCompressor, UplinkSettings
+from fedsim.core import ClientHooks, Failure, Reply, Task
+from fedsim.core.client_hooks import (
+    NO_ADJUSTMENTS,
+    NO_INSTRUCTIONS,
+    OWN_MODEL,
+    OWN_MODEL_OFFSET,
+    ClientInstructions,
+    TrainingAdjustments,
+)
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.messages import CARRY, PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, BatchContribution, LinearSum, Over, Total, Vector
+from fedsim.core.messages import LORA_CARRY_FACTORS, PAYLOAD_BYTES
+from fedsim.core.sums import (
+    BUFFERS,
+    DELTA,
+    ROUNDING_ERROR_PREFIX,
+    BatchContribution,
+    LinearSum,
+    SumScope,
+    Total,
+    Vector,
+)
 from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import find_paused_entries
 
-TAKEN = "taken"
+COMPLETED_ROUNDS = "taken"
 """The name of the store that counts the rounds in which each client sent an update, for `client.carry_batches`."""
-PROBE_ROWS = 64
+ROWS_PER_READ = 64
 """The number of clients' stored vectors that are read at a time when all of them are needed."""
 
-Totals = dict[str, Total]
+RunningTotals = dict[str, Total]
 """The running total of each requested sum; None before its first term."""
 
 
@@ -81,11 +97,11 @@ class Node:
         index: int,
         trainer: Trainer,
         memories: Mapping[str, Memory] | None = None,
-        faults: Faults | None = None,
+        faults: FaultInjector | None = None,
         timeout_s: float | None = None,
-        halves: Sequence[ClientHalf] = (),
+        hooks: Sequence[ClientHooks] = (),
         states: ClientStateStore | None = None,
-        uplink: UplinkPlan | None = None,
+        uplink: UplinkSettings | None = None,
         device: ArrayDevice = CPU,
         evaluator: Callable[[], Evaluator] | None = None,
         lora: Lora | None = None,
@@ -100,23 +116,23 @@ class Node:
         self._evaluator = evaluator
         buffers = trainer.layout.buffers
         self._lora = lora
-        self._paused: PausedEntries | None = None
-        if buffers.local and buffers.writable:
-            self.memories[BUFFERS] = Memory(buffers.writable)
-        if isinstance(trainer, PersonalTrainer) and trainer.state_size:
-            self.memories[PERSONAL] = trainer.memory
-        if trainer.carries:
+        self._paused: PausedParameters | None = None
+        if buffers.local and buffers.writable_size:
+            self.memories[BUFFERS] = Memory(buffers.writable_size)
+        if isinstance(trainer, PersonalTrainer) and trainer.personal_state_size:
+            self.memories[PERSONAL_STATE] = trainer.memory
+        if trainer.carries_batches:
             # The count is a Memory because a message that arrives twice must not count twice.
-            self.memories[TAKEN] = Memory(1)
+            self.memories[COMPLETED_ROUNDS] = Memory(1)
         self._uplink = uplink
-        self._compressor: Uplink | None = None
+        self._compressor: UplinkCompressor | None = None
         self._scalars: list[npt.NDArray[np.float32]] = []
-        if uplink is not None and uplink.rescales:
-            self.memories[WRITTEN] = Memory(1)
-        self.halves = ClientHooks(halves, trainer, self.memories)
+        if uplink is not None and uplink.rescales_memories:
+            self.memories[LAST_SENT_ROUND] = Memory(1)
+        self.hook_runner = ClientHookRunner(hooks, trainer, self.memories)
 
     @property
-    def memory(self) -> Memory | None:
+    def update_memory(self) -> Memory | None:
         """The store of each client's last update, or None if the strategy does not use stored updates."""
         return self.memories.get(DELTA)
 
@@ -138,9 +154,11 @@ class Node:
             task.clients,
             task.round,
             timeout_s=self.timeout_s,
-            struck=task.struck,
-            foreign=None if self.states is None else CustomWorkInputs(self.states.open(task.round), task.order.shared),
-            given=self._make_adjustment_builder(task),
+            known_failures=task.crashed,
+            custom_inputs=None
+            if self.states is None
+            else CustomWorkInputs(self.states.begin_round(task.round), task.instructions.shared),
+            build_adjustments=self._make_adjustment_builder(task),
             buffers=self._read_buffers(task.clients, task.params) if BUFFERS in self.memories else None,
         )
         return StartedTask(self, task, delivery, perf_counter() - began)
@@ -151,27 +169,32 @@ class Node:
         `lanes` holds the training results if the clients were trained elsewhere. Without it, they are trained now.
         """
         began, task = perf_counter(), started.task
-        totals: Totals = dict.fromkeys(task.sums)
+        totals: RunningTotals = dict.fromkeys(task.sums)
         delivered: list[Ids] = []
         self._scalars = []
-        plan = None if task.order.silent else self._uplink
+        plan = None if task.instructions.skips_communication else self._uplink
         paused = None if self._lora is None else find_paused_entries(self._lora, self.trainer.layout, task.round)
-        self._paused = None if paused is None else PausedEntries(paused, self.device)
+        self._paused = None if paused is None else PausedParameters(paused, self.device)
         active = None if paused is None else ~paused
         sent_in = self._get_sending_round(task)
         self._compressor = (
-            None if plan is None else Uplink(plan, self.memories, self.trainer.get_learning_rate, sent_in, active)
+            None
+            if plan is None
+            else UplinkCompressor(plan, self.memories, self.trainer.get_learning_rate, sent_in, active)
         )
         outcome = started.delivery.run(partial(self._add_lane_to_sums, task, totals, delivered), lanes)
         clients = np.concatenate(delivered) if delivered else np.zeros(0, np.int64)
-        if task.everyone is not None:
-            self._add_absent_clients(task, totals, np.setdiff1d(task.everyone, clients, assume_unique=True))
+        if task.all_clients is not None:
+            self._add_absent_clients(task, totals, np.setdiff1d(task.all_clients, clients, assume_unique=True))
         statistics: Mapping[str, float] = outcome.statistics
         if self._compressor is not None and "clients" in statistics:  # Report the updates as the server decodes them.
-            sent = {"delta_square": self._compressor.square, PAYLOAD: float(self._compressor.payload)}
+            sent = {
+                "delta_square": self._compressor.squared_norm_sum,
+                PAYLOAD_BYTES: float(self._compressor.sent_bytes),
+            }
             statistics = {**statistics, **sent}
         lengths = self.trainer.layout.size, self.trainer.layout.buffers.size
-        sums = {name: task.sums[name].finish(total, *lengths) for name, total in totals.items()}
+        sums = {name: task.sums[name].build_node_reply(total, *lengths) for name, total in totals.items()}
         failures = (
             outcome.failures if task.offline is None else outcome.failures + self._train_offline(started, task.offline)
         )
@@ -193,17 +216,22 @@ class Node:
         every change of their stored vectors.
         """
         self._compressor = None
-        task = replace(started.task, clients=clients, sums={}, order=Order(started.task.order.shared, silent=True))
-        hooked = any(hook.trains_offline for hook in self.halves.parts)
+        task = replace(
+            started.task,
+            clients=clients,
+            sums={},
+            instructions=ClientInstructions(started.task.instructions.shared, skips_communication=True),
+        )
+        hooked = any(hook.trains_offline for hook in self.hook_runner.hooks)
         delivery = replace(
             started.delivery,
             clients=clients,
             faults=None,
-            struck=(),
-            given=self._make_adjustment_builder(task) if hooked else self._add_round_counts(None),
+            known_failures=(),
+            build_adjustments=self._make_adjustment_builder(task) if hooked else self._add_round_counts(None),
             buffers=self._read_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
-        with_hooks = partial(self._add_lane_to_sums, replace(task, everyone=None), {}, [])
+        with_hooks = partial(self._add_lane_to_sums, replace(task, all_clients=None), {}, [])
         return delivery.run(with_hooks if hooked else partial(self._store_local_state, task.params)).failures
 
     def train_single_client(self, task: Task, client: int) -> None:
@@ -211,51 +239,56 @@ class Node:
         for _ in self.begin_task(task).delivery.train_unchecked(np.array([client])):
             continue
 
-    def probe(
-        self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection, order: Order = NOTHING
+    def project_updates_for_probe(
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        sketch: RandomProjection,
+        order: ClientInstructions = NO_INSTRUCTIONS,
     ) -> tuple[Vector, Vector]:
         """Return random projections of the update that each client would send in `round`, and of its stored update.
 
         The estimate of bias and variance (the probe) uses them. Both results have one row per client, and a client
         without a stored update has zeros. `order` is what the server would send with the model. Nothing is stored.
         """
-        delivery = self.begin_task(Task(round, params, clients, {}, order=order)).delivery
+        delivery = self.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
         sketch = sketch.to_device(self.device)
         fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
         first = 0
         for lane in delivery.train_unchecked(clients):
             fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
             first += len(lane.clients)
-        if self.memory is not None:
-            for first in range(0, len(clients), PROBE_ROWS):
-                positions, rows = self.memory.read(clients[first : first + PROBE_ROWS])
+        if self.update_memory is not None:
+            for first in range(0, len(clients), ROWS_PER_READ):
+                positions, rows = self.update_memory.read(clients[first : first + ROWS_PER_READ])
                 stale[first + positions] = sketch.apply(rows)
         return fresh, stale
 
-    def evaluate(self, job: Job, chunks: range) -> ChunkResults:
+    def evaluate(self, job: EvaluationJob, chunks: range) -> ChunkResults:
         """Run a part of an evaluation, such as some test batches, in this node's worker process."""
         assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
         return self._evaluator().run_on_host(job, chunks)
 
-    def client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
+    def build_client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return each client's personalized model after `round`, and a mask of the clients that have personal state.
 
         A model combines `params` with the client's local buffers and private parameters. A client without such state
         gets the initial values. `params` is the server's model, or one row per client. Do not modify the results.
         """
-        for name in (PERSONAL, BUFFERS):
+        for name in (PERSONAL_STATE, BUFFERS):
             if name in self.memories:
                 self.memories[name].commit_or_roll_back(round)
         seen = np.zeros(len(clients), bool)
-        params = self.device.put_cached("model", params) if params.ndim == 1 else self.device.put(params)
+        params = self.device.move_array_cached("model", params) if params.ndim == 1 else self.device.move_array(params)
         if BUFFERS in self.memories:
             size = self.trainer.layout.size
             shared = np.broadcast_to(params[..., :size], (len(clients), size))
             params = np.concatenate([shared, self._read_buffers(clients, params)], axis=1)
             seen[self.memories[BUFFERS].read(clients)[0]] = True
-        models, has_state = self.trainer.client_models(params, clients)
+        models, has_state = self.trainer.build_client_models(params, clients)
         if self.states is not None:
-            states = self.states.read_settled(round)
+            states = self.states.read_after_round(round)
             models = self.trainer.personalize(models, clients, round, states)
             seen |= [bool(states.get(client)) for client in clients.tolist()]
         return models, seen | has_state
@@ -275,27 +308,27 @@ class Node:
         scores, last_seen = np.zeros((3, len(clients))), self.memories.get(LAST_SEEN)
         scores[1:] = np.nan
         if self.states is not None:
-            states = self.states.read_settled(round)
+            states = self.states.read_after_round(round)
             scores[0] = [bool(states.get(client)) for client in clients.tolist()]
 
         def get_current(group: Ids) -> Rows:
-            models, scores[0, clients.searchsorted(group)] = self.client_models(params, group, round)
+            models, scores[0, clients.searchsorted(group)] = self.build_client_models(params, group, round)
             return models
 
         if personal:
             work = build_fine_tuning_config(self.trainer.work, epochs) if epochs else None
-            scores[1] = score_own_models(self._evaluator(), get_current, clients, work, round)
+            scores[1] = evaluate_client_models(self._evaluator(), get_current, clients, work, round)
         if last_seen is not None:
             last_seen.commit_or_roll_back(round)
             stored = last_seen.contains(clients)
-            scores[2, stored] = score_own_models(
+            scores[2, stored] = evaluate_client_models(
                 self._evaluator(),
-                lambda group: self.client_models(last_seen.read(group)[1], group, round)[0],
+                lambda group: self.build_client_models(last_seen.read(group)[1], group, round)[0],
                 clients[stored],
             )
         return scores
 
-    def store_last_seen(self, starts: Parameters, lane: LaneResult) -> None:
+    def store_last_trained_models(self, starts: Parameters, lane: LaneResult) -> None:
         """Store each client's newly trained model if `evaluate.last_seen` is set.
 
         Private parameters are stored elsewhere.
@@ -306,11 +339,11 @@ class Node:
     def find_personalized_clients(self, round: int) -> Ids:
         """Return the sorted IDs of the clients that have local buffers or personalization state after `round`."""
         ids = np.zeros(0, np.int64)
-        for name in {PERSONAL, BUFFERS}.intersection(self.memories):
+        for name in {PERSONAL_STATE, BUFFERS}.intersection(self.memories):
             self.memories[name].commit_or_roll_back(round)
             ids = np.union1d(ids, np.array([client for client, _ in self.memories[name].items()], np.int64))
         if self.states is not None and self.trainer.work.work.personalizes:
-            ids = np.union1d(ids, np.array([*self.states.read_settled(round)], np.int64))
+            ids = np.union1d(ids, np.array([*self.states.read_after_round(round)], np.int64))
         return ids
 
     def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:
@@ -318,20 +351,20 @@ class Node:
 
         Each row of `ranges` is a (start, end) in the flat model.
         """
-        models, _ = self.client_models(params, clients, round)
+        models, _ = self.build_client_models(params, clients, round)
         return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
 
     def run_function(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call `function(node, *arguments)` in this node's worker process, and return its result."""
         return function(self, *arguments)
 
-    def get_sibling(self, index: int) -> Node:
+    def create_sibling_node(self, index: int) -> Node:
         """Create a node with another index that shares this node's trainer. The clients must not store any vectors."""
         assert not self.memories, "a node whose clients store vectors cannot be duplicated"
-        common = self.trainer, None, self.faults, self.timeout_s, self.halves.parts
+        common = self.trainer, None, self.faults, self.timeout_s, self.hook_runner.hooks
         return Node(index, *common, uplink=self._uplink, device=self.device, lora=self._lora)
 
-    def deltas(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
+    def project_updates(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
         """Return a random projection of the update that each client would send in `round`, for clustering the clients.
 
         No drift correction is applied, because clusters are found by the drift. A client that fails has a row of NaN.
@@ -344,17 +377,17 @@ class Node:
 
         delivery = self.begin_task(Task(round, params, clients, {})).delivery
         # Faults are injected into real rounds only.
-        replace(delivery, faults=None, given=self._add_round_counts(None)).run(store_projections)
+        replace(delivery, faults=None, build_adjustments=self._add_round_counts(None)).run(store_projections)
         return projections
 
-    def losses(self, models: Parameters, clients: Ids) -> Vector:
+    def compute_client_losses(self, models: Parameters, clients: Ids) -> Vector:
         """Return the mean loss of each model on each client's examples, as an array (clients, models)."""
         return np.stack([self.trainer.compute_losses(params, clients) for params in models], axis=1)
 
-    def audit(self, weights: Vector, name: str = DELTA) -> Vector:
+    def sum_stored_vectors(self, weights: Vector, name: str = DELTA) -> Vector:
         """Return the weighted sum of the clients' stored vectors called `name`, to verify the server's running mean."""
         assert name in self.memories, f"the clients store no vectors called {name!r}"
-        return self.memories[name].weighted_sum(weights)
+        return self.memories[name].compute_weighted_sum(weights)
 
     def save(self, folder: Path, round: int) -> None:
         """Write the clients' state after `round` into a checkpoint folder."""
@@ -380,19 +413,22 @@ class Node:
         """Start the task's round in all stores of client state, and return the task with its vectors on the device."""
         self._open_memories(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
-            model, offset = task.params[: self.memories[OWN_MODEL].size], task.order.shared.get(AHEAD)
+            model, offset = task.params[: self.memories[OWN_MODEL].size], task.instructions.shared.get(OWN_MODEL_OFFSET)
             self.memories[OWN_MODEL].overwrite(
-                task.receivers, self.device.put(model if offset is None else model + offset)
+                task.receivers, self.device.move_array(model if offset is None else model + offset)
             )
         if not self.device.is_gpu:
             return task
-        shared = {name: self.device.put_cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}
-        order = replace(task.order, shared=shared) if shared else task.order
-        return replace(task, params=self.device.put_cached("model", task.params), order=order)
+        shared = {
+            name: self.device.move_array_cached(f"shared {name}", vector)
+            for name, vector in task.instructions.shared.items()
+        }
+        order = replace(task.instructions, shared=shared) if shared else task.instructions
+        return replace(task, params=self.device.move_array_cached("model", task.params), instructions=order)
 
     def _open_memories(self, round: int) -> None:
         for memory in self.memories.values():
-            memory.open(round)
+            memory.begin_round(round)
 
     def _get_sending_round(self, task: Task) -> int:
         """Return the round in which the server receives a task's updates."""
@@ -405,31 +441,35 @@ class Node:
         """
         rows = np.tile(self.trainer.create_initial_model()[self.trainer.layout.size :], (len(clients), 1))
         positions, stored = self.memories[BUFFERS].read(clients)
-        writable = self.trainer.layout.buffers.writable
+        writable = self.trainer.layout.buffers.writable_size
         rows[positions, :writable] = stored
         if writable < rows.shape[1]:  # Only the server writes the others.
             rows[:, writable:] = params[..., self.trainer.layout.size + writable :]
         return rows
 
-    def _make_adjustment_builder(self, task: Task) -> Callable[[Ids], Given] | None:
+    def _make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
         """Return a function that gives some clients' training adjustments, such as a drift correction, or None."""
-        needs_hooks = self.halves.there or task.order is not NOTHING
-        return self._add_round_counts(self.halves.make_input_builder(task) if needs_hooks else None)
+        needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
+        return self._add_round_counts(self.hook_runner.make_adjustment_builder(task) if needs_hooks else None)
 
-    def _add_round_counts(self, build: Callable[[Ids], Given] | None) -> Callable[[Ids], Given] | None:
+    def _add_round_counts(
+        self, build: Callable[[Ids], TrainingAdjustments] | None
+    ) -> Callable[[Ids], TrainingAdjustments] | None:
         """Extend a builder of training adjustments to add each client's completed rounds, for `carry_batches`."""
-        if TAKEN not in self.memories:
+        if COMPLETED_ROUNDS not in self.memories:
             return build
-        return lambda ids: replace(PLAIN if build is None else build(ids), taken=self._count_completed_rounds(ids))
+        return lambda ids: replace(
+            NO_ADJUSTMENTS if build is None else build(ids), taken=self._count_completed_rounds(ids)
+        )
 
     def _count_completed_rounds(self, clients: Ids) -> Ids:
         """Return the number of earlier rounds in which each client sent a valid update."""
         counts = np.zeros(len(clients), np.int64)
-        positions, rows = self.memories[TAKEN].read(clients)
+        positions, rows = self.memories[COMPLETED_ROUNDS].read(clients)
         counts[positions] = rows[:, 0]
         return counts
 
-    def _add_lane_to_sums(self, task: Task, totals: Totals, delivered: list[Ids], lane: LaneResult) -> None:
+    def _add_lane_to_sums(self, task: Task, totals: RunningTotals, delivered: list[Ids], lane: LaneResult) -> None:
         """Add the updates of a trained group of clients to every requested sum, and store the clients' new state."""
         clients = lane.clients
         delivered.append(clients)
@@ -438,31 +478,44 @@ class Node:
             vectors = self._fill_paused_parameters(task, clients, vectors, paused)
 
         def rounded(name: str) -> Rows:
-            return self.memories[name].stored(clients, vectors[name]) if name in self.memories else vectors[name]
+            return (
+                self.memories[name].round_to_storage_format(clients, vectors[name])
+                if name in self.memories
+                else vectors[name]
+            )
 
-        for error_name in {r.of for r in task.sums.values() if r.of.startswith(LOST)} if self.memories else ():
-            vectors[error_name] = rounded(error_name.removeprefix(LOST)) - vectors[error_name.removeprefix(LOST)]
-        positions: dict[Over, Ids] = {"cohort": task.clients.searchsorted(clients)}
-        if task.everyone is not None:
-            positions["all memories"] = task.everyone.searchsorted(clients)
+        for error_name in (
+            {r.of for r in task.sums.values() if r.of.startswith(ROUNDING_ERROR_PREFIX)} if self.memories else ()
+        ):
+            vectors[error_name] = (
+                rounded(error_name.removeprefix(ROUNDING_ERROR_PREFIX))
+                - vectors[error_name.removeprefix(ROUNDING_ERROR_PREFIX)]
+            )
+        positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
+        if task.all_clients is not None:
+            positions["all memories"] = task.all_clients.searchsorted(clients)
         terms = BatchContribution(positions, vectors, self._read_memories(task, clients), rounded, clients)
         for name, request in task.sums.items():
-            totals[name] = request.add(totals[name], terms if paused is None else paused.select_terms(request, terms))
+            totals[name] = request.add_batch(
+                totals[name], terms if paused is None else paused.select_terms_for_sum(request, terms)
+            )
         self._store_client_state(task, lane, vectors)
 
     def _fill_paused_parameters(
-        self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedEntries
+        self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedParameters
     ) -> dict[str, Rows]:
         """Fill the parameters that do not train in this round (as in RoLoRA) with their stored values, or with zero."""
         carried = {
-            name: paused.fill(rows, self.halves.get_server_copy(name))
+            name: paused.fill_paused(rows, self.hook_runner.get_server_copy(name))
             for name, rows in vectors.items()
             if name != BUFFERS
         }
         if DELTA in self.memories:
-            factors = task.order.numbers.get(CARRY)
+            factors = task.instructions.per_client.get(LORA_CARRY_FACTORS)
             client_factors = None if factors is None else factors[task.clients.searchsorted(clients)]
-            carried[DELTA] = paused.carry(vectors[DELTA], *self.memories[DELTA].read(clients), client_factors)
+            carried[DELTA] = paused.carry_over_stored(
+                vectors[DELTA], *self.memories[DELTA].read(clients), client_factors
+            )
         return vectors | carried
 
     def _collect_vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
@@ -471,27 +524,31 @@ class Node:
         Those that are sent include compression error.
         """
         computed, compressor = lane.deltas, self._compressor
-        sent = {request.vector for request in task.sums.values()}
+        sent = {request.uploaded_vector for request in task.sums.values()}
         if compressor is not None and lane.scalars is not None:
             compressor.count_sent_scalars(lane.scalars, computed)
             self._scalars.extend(lane.scalars)
         elif compressor is not None:
             if lane.buffers is not None and BUFFERS in sent:
-                compressor.count_uncompressed(len(lane.clients), self.trainer.layout.buffers.writable)
-            lane = replace(lane, deltas=self.device.put(compressor.send(DELTA, lane.clients, computed)))
+                compressor.count_uncompressed(len(lane.clients), self.trainer.layout.buffers.writable_size)
+            lane = replace(
+                lane, deltas=self.device.move_array(compressor.compress_and_decode(DELTA, lane.clients, computed))
+            )
         vectors = {DELTA: lane.deltas} | ({} if lane.buffers is None else {BUFFERS: lane.buffers})
-        for name, rows in self.halves.call_remember_hooks(task, lane, computed).items():
+        for name, rows in self.hook_runner.call_after_training_hooks(task, lane, computed).items():
             # Compression comes first, because memories hold what the server has received.
             if compressor is not None and name in sent:
-                rows = compressor.send(name, lane.clients, rows, self.halves.get_server_copy(name))
-            vectors[name] = self.device.put(rows)
+                rows = compressor.compress_and_decode(name, lane.clients, rows, self.hook_runner.get_server_copy(name))
+            vectors[name] = self.device.move_array(rows)
         return vectors
 
     def _read_memories(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
         """Return those stored vectors of the clients that the server's requested sums need, by name."""
-        wanted = {request.cohort_memory for request in task.sums.values()}
+        wanted = {request.cohort_memory_name for request in task.sums.values()}
         return {
-            name: self.halves.read(name, clients) if name in self.halves.names else memory.read(clients)
+            name: self.hook_runner.read_memory(name, clients)
+            if name in self.hook_runner.memory_names
+            else memory.read(clients)
             for name, memory in self.memories.items()
             if name in wanted
         }
@@ -504,15 +561,19 @@ class Node:
             starts = np.broadcast_to(starts, (len(clients), starts.shape[-1])).copy()
             starts[:, : self.trainer.layout.size] = vectors[OWN_MODEL] - lane.deltas
         self._store_local_state(starts, lane)
-        if task.remember and DELTA in self.memories and not task.order.silent:  # Store the update as it was received.
+        if (
+            task.store_updates and DELTA in self.memories and not task.instructions.skips_communication
+        ):  # Store the update as it was received.
             self.memories[DELTA].write(clients, vectors[DELTA])
         if self._compressor is not None:
-            for name, errors in self._compressor.notes.items():
+            for name, errors in self._compressor.pending_errors.items():
                 self.memories[name].write(clients, errors)
-            self._compressor.notes = {}
-            if WRITTEN in self.memories:
-                self.memories[WRITTEN].write(clients, np.full((len(clients), 1), self._compressor.round, np.float32))
-        for name in self.halves.names:
+            self._compressor.pending_errors = {}
+            if LAST_SENT_ROUND in self.memories:
+                self.memories[LAST_SENT_ROUND].write(
+                    clients, np.full((len(clients), 1), self._compressor.round, np.float32)
+                )
+        for name in self.hook_runner.memory_names:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
 
@@ -521,25 +582,29 @@ class Node:
         clients = lane.clients
         if self.states is not None and lane.states is not None:
             self.states.write(clients, lane.states)
-        self.store_last_seen(starts, lane)
-        if PERSONAL in self.memories and lane.personal is not None:
-            self.memories[PERSONAL].write(clients, lane.personal)
-        if TAKEN in self.memories:
-            self.memories[TAKEN].write(clients, (self._count_completed_rounds(clients) + 1).astype(np.float32)[:, None])
+        self.store_last_trained_models(starts, lane)
+        if PERSONAL_STATE in self.memories and lane.personal_state is not None:
+            self.memories[PERSONAL_STATE].write(clients, lane.personal_state)
+        if COMPLETED_ROUNDS in self.memories:
+            self.memories[COMPLETED_ROUNDS].write(
+                clients, (self._count_completed_rounds(clients) + 1).astype(np.float32)[:, None]
+            )
         if BUFFERS in self.memories and lane.buffers is not None:
             self.memories[BUFFERS].write(clients, lane.buffers[:, : self.memories[BUFFERS].size])
 
-    def _add_absent_clients(self, task: Task, totals: Totals, absent: Ids) -> None:
+    def _add_absent_clients(self, task: Task, totals: RunningTotals, absent: Ids) -> None:
         """Add the stored vectors of the clients that sent no update to the sums over all clients, as in MIFA."""
-        assert task.everyone is not None, "a task with a sum over all memories lists all clients"
+        assert task.all_clients is not None, "a task with a sum over all memories lists all clients"
         for name, request in task.sums.items():
             if request.over == "cohort" or (isinstance(request, LinearSum) and request.stale is None):
                 continue
-            positions = np.searchsorted(task.everyone, absent)
-            for first in range(0, len(absent), PROBE_ROWS):
-                seen, rows = self.memories[request.of].read(absent[first : first + PROBE_ROWS])
+            positions = np.searchsorted(task.all_clients, absent)
+            for first in range(0, len(absent), ROWS_PER_READ):
+                seen, rows = self.memories[request.of].read(absent[first : first + ROWS_PER_READ])
                 if len(seen):
-                    totals[name] = request.add_absent(totals[name], absent[first + seen], positions[first + seen], rows)
+                    totals[name] = request.add_absent_clients(
+                        totals[name], absent[first + seen], positions[first + seen], rows
+                    )
 
 
 @dataclass
@@ -557,12 +622,14 @@ class StartedTask:
 
         If empty, the node trains alone.
         """
-        delivery, splitter = self.delivery, self.node.trainer.cutter
+        delivery, splitter = self.delivery, self.node.trainer.lane_splitter
         if splitter is None or any(
-            store is not None for store in (delivery.timeout_s, delivery.buffers, delivery.foreign)
+            store is not None for store in (delivery.timeout_s, delivery.buffers, delivery.custom_inputs)
         ):
             return []
-        return splitter.split_into_lanes(self.task.params, delivery.remaining_clients, self.task.round, delivery.given)
+        return splitter.split_into_lanes(
+            self.task.params, delivery.remaining_clients, self.task.round, delivery.build_adjustments
+        )
 
 
 def collect_lanes(started_tasks: Iterable[StartedTask]) -> list[Lane]:

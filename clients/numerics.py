@@ -15,9 +15,9 @@ from typing import Any
 from threadpoolctl import ThreadpoolController
 
 from fedsim.system.portable import get_processor_name, keep_freed_memory
-from fedsim.variables import EARLY, set_early
+from fedsim.variables import IMPORT_TIME_VARIABLES, set_import_time_variables
 
-BRANCHES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
+MKL_BRANCH_NAMES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
 """The MKL_CBWR value for each of MKL's branch codes (mkl_types.h). With `off`, MKL picks a code path for each call."""
 
 log = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ _gpu_runs: list[tuple[bool, ...]] = []
 """One entry for each open `restoring_gpu_settings` block: the settings from before the first of them."""
 
 
-def pin_numerics(device: str = "cpu") -> dict[str, str | int]:
+def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
     """Fix the settings that affect floating-point results, and return the machine's fingerprint. Call before training.
 
     - Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
@@ -44,8 +44,8 @@ def pin_numerics(device: str = "cpu") -> dict[str, str | int]:
     This also makes the allocator keep freed memory for the next training step, which does not affect results.
     """
     keep_freed_memory()
-    set_early()  # Set these again, in case the environment was cleared after the import.
-    os.environ["MKL_CBWR"] = EARLY["MKL_CBWR"]
+    set_import_time_variables()  # Set these again, in case the environment was cleared after the import.
+    os.environ["MKL_CBWR"] = IMPORT_TIME_VARIABLES["MKL_CBWR"]
     import torch
 
     capability = torch.backends.cpu.get_cpu_capability()
@@ -76,7 +76,7 @@ def _detect_mkl_branch(wanted: str) -> str:
     if get_branch is None:  # PyTorch was built without MKL, or its MKL lacks this function.
         return wanted
     number = get_branch(-1)  # -1 requests the branch and its strict flag.
-    actual = BRANCHES.get(number, str(number))
+    actual = MKL_BRANCH_NAMES.get(number, str(number))
     # AUTO means that the processor lacks the branch, which is the same in every process.
     if actual not in (wanted, "AUTO"):
         log.warning(

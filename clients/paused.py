@@ -15,22 +15,22 @@ import numpy.typing as npt
 
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.formats import Ids, Rows
-from fedsim.core.sums import DELTA, BatchContribution, LinearSum, Sent, Vector
+from fedsim.core.sums import DELTA, BatchContribution, LinearSum, NodeRequest, Vector
 
 
 @dataclass(frozen=True)
-class PausedEntries:
+class PausedParameters:
     """The parameters that do not train in a round, as with RoLoRA. `mask` marks them in the flat model."""
 
     mask: npt.NDArray[np.bool_]
     device: ArrayDevice
 
-    def fill(self, rows: Rows, old: Rows | None = None) -> Rows:
+    def fill_paused(self, rows: Rows, old: Rows | None = None) -> Rows:
         """Return the clients' vectors with the entries of paused parameters taken from `old`, or else set to zero."""
-        mask = self.device.put(self.mask)
-        return np.where(mask, np.float32(0.0) if old is None else self.device.put(old), rows)
+        mask = self.device.move_array(self.mask)
+        return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
 
-    def carry(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
+    def carry_over_stored(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
         """Return the clients' updates with the entries of paused parameters copied from their stored updates.
 
         `stored` holds the stored updates of the clients at `positions`. `factors` rescales each client's stored update
@@ -38,9 +38,9 @@ class PausedEntries:
         """
         old = np.zeros(deltas.shape, np.float32, like=deltas)
         old[positions] = stored if factors is None else stored * factors[positions, None].astype(np.float32)
-        return self.fill(deltas, old)
+        return self.fill_paused(deltas, old)
 
-    def select_terms(self, request: Sent, terms: BatchContribution) -> BatchContribution:
+    def select_terms_for_sum(self, request: NodeRequest, terms: BatchContribution) -> BatchContribution:
         """Return the client vectors to add to one requested sum, with zeros for paused parameters where needed.
 
         In `terms`, paused parameters hold their stored values. Only a linear sum that reads stored updates keeps these
@@ -49,7 +49,9 @@ class PausedEntries:
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms
         memories: Mapping[str, tuple[Ids, Rows]] = {
-            name: (positions, self.fill(rows) if name == DELTA else rows)
+            name: (positions, self.fill_paused(rows) if name == DELTA else rows)
             for name, (positions, rows) in terms.memories.items()
         }
-        return replace(terms, vectors={**terms.vectors, DELTA: self.fill(terms.vectors[DELTA])}, memories=memories)
+        return replace(
+            terms, vectors={**terms.vectors, DELTA: self.fill_paused(terms.vectors[DELTA])}, memories=memories
+        )

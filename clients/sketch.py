@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from fedsim.clients.device import ArrayDevice
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import bits, digest
+from fedsim.core.rng import derive_key, draw_bits
 
-EXACT = 8192
+MAX_UNPROJECTED_SIZE = 8192
 """Vectors up to this length are not projected."""
-WIDTH = 2048
+NUM_BUCKETS = 2048
 """The length of a projected vector. The relative error of a squared norm is about sqrt(2 / length)."""
 
 
@@ -28,20 +28,20 @@ class RandomProjection:
     """
 
     def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:
-        self._exact = exact or size <= EXACT
-        self.width = size if self._exact else WIDTH
+        self._exact = exact or size <= MAX_UNPROJECTED_SIZE
+        self.width = size if self._exact else NUM_BUCKETS
         if not self._exact:
-            random_bits = bits(digest(seed, "sketch"), np.arange(size))
+            random_bits = draw_bits(derive_key(seed, "sketch"), np.arange(size))
             # The lowest bits choose the bucket, and the highest bit the sign.
-            self._bucket = (random_bits % np.uint64(WIDTH)).astype(np.int64)
+            self._bucket = (random_bits % np.uint64(NUM_BUCKETS)).astype(np.int64)
             self._sign = np.where(random_bits >> np.uint64(63), 1.0, -1.0)
 
     def to_device(self, device: ArrayDevice) -> RandomProjection:
         """Return the same projection with its index tables on `device`, so that they are not copied for each vector."""
         moved = copy(self)
         if not self._exact:
-            moved._bucket = device.put_cached("sketch buckets", self._bucket)
-            moved._sign = device.put_cached("sketch signs", self._sign)
+            moved._bucket = device.move_array_cached("sketch buckets", self._bucket)
+            moved._sign = device.move_array_cached("sketch signs", self._sign)
         return moved
 
     def apply(self, rows: npt.NDArray[np.float32]) -> Vector:

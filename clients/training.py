@@ -18,24 +18,24 @@ from fedsim.clients.custom.kernel import CustomKernel, CustomWorkFactory, Custom
 from fedsim.clients.custom.model import VectorizedModule
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.choice import KernelChoice, choose_kernel, count_fitting, tune
+from fedsim.clients.kernels.choice import KernelChoice, choose_convolution_kernel, choose_kernel, count_fitting_items
 from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
-from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source, has_random_examples
+from fedsim.clients.kernels.feed import ExampleSource, copy_to_tensor, create_example_source, has_random_examples
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
 from fedsim.clients.kernels.quadratic import QuadraticKernel
 from fedsim.clients.kernels.reference import KernelCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stack import StackStepper
+from fedsim.clients.kernels.stack import MlpStepper
 from fedsim.clients.kernels.stream import LaneSplitter
 from fedsim.clients.kernels.vmap import VmapStepper
-from fedsim.clients.numerics import pin_numerics
-from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioError, Targets, rng
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.core import CapacityError, ClientData, Layout, LocalTrainingConfig, ScenarioError, TargetSpec, rng
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.input_fields import find_fields
+from fedsim.core.input_fields import find_input_fields
 from fedsim.core.local_work import TUNED_KERNELS
-from fedsim.core.segments import Segments
+from fedsim.core.segments import ParameterRoles
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -44,16 +44,16 @@ from fedsim.models.lora.factors import find_paused_tensors
 from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
-from fedsim.models.modules.building import build, build_layout, flatten_module
+from fedsim.models.modules.building import build_layout, build_model, flatten_module
 from fedsim.models.modules.checkpointing import enable_checkpointing
 from fedsim.models.modules.fisher import compute_fisher_information
-from fedsim.models.modules.flops import estimate_pretrained_flops, forward_flops
-from fedsim.models.modules.frozen import frozen_sha256
-from fedsim.models.modules.frozen_memory import share_frozen
+from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
+from fedsim.models.modules.frozen import compute_frozen_sha256
+from fedsim.models.modules.frozen_memory import share_frozen_parameters
 from fedsim.models.modules.sharing import move_module
-from fedsim.privacy.clipping import clip_rows
+from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
-from fedsim.task import Loss, usual_loss
+from fedsim.task import Loss, choose_default_loss
 
 _GROUP_BYTES = 1 << 22
 """If clients train one at a time, the total size of the updates that are collected before they are summed."""
@@ -63,7 +63,7 @@ TRIAL_EXAMPLES = 4
 
 def check_update_clipping(bound: float | None, layout: Layout) -> None:
     """Raise ScenarioError if `client.clip_update` is set, but clients would send buffers, which are not clipped."""
-    if bound is not None and layout.buffers.writable and not layout.buffers.local:
+    if bound is not None and layout.buffers.writable_size and not layout.buffers.local:
         raise ScenarioError(
             "client.clip_update: the model's buffers would be sent to the server unclipped; use model.buffers: local"
         )
@@ -90,65 +90,75 @@ class Trainer:
     def __init__(
         self,
         config: Model,
-        work: LocalWork,
+        work: LocalTrainingConfig,
         data: ClientData,
         seed: int,
         device: str = "cpu",
         loss: Loss | None = None,
-        foreign: CustomWorkFactory | None = None,
+        custom_work: CustomWorkFactory | None = None,
     ) -> None:
-        if (config.trained_by == "quadratic") != isinstance(data, QuadraticData):
+        if (config.training_kernel_name == "quadratic") != isinstance(data, QuadraticData):
             raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
         check_image_shape(work.augment, data.input_shape)
-        self.fingerprint = pin_numerics(device)
+        self.machine_fingerprint = set_reproducible_numerics(device)
         self._config, self.work, self._data, self._seed = config, work, data, seed
         self._device = torch.device(device)
         self._counts = data.num_examples
-        targets = Targets.of(data)
-        self._loss = usual_loss(targets) if loss is None else loss
-        self._outputs = self._loss.outputs(targets)
-        self._tokens = targets.integers
+        targets = TargetSpec.from_data(data)
+        self._loss = choose_default_loss(targets) if loss is None else loss
+        self._outputs = self._loss.count_output_units(targets)
+        self._tokens = targets.has_integer_inputs
         self.module = module = self.create_module()
         self.layout: Layout = build_layout(module, config.buffer_mode)
-        self.segments = Segments(self.layout)
+        self.segments = ParameterRoles(self.layout)
         """Which tensors of the model are shared, private or frozen. Without personalization, all are shared."""
-        self.state_size = 0
+        self.personal_state_size = 0
         """The number of entries that a personalization method stores for each client."""
         check_update_clipping(work.clip_update, self.layout)
-        self._initial_values = flatten_module(module, config.buffer_mode) if config.keeps_values else None
-        self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
+        self._initial_values = flatten_module(module, config.buffer_mode) if config.uses_module_initialization else None
+        self.frozen_sha256 = compute_frozen_sha256(module, self.layout) if config.is_custom_module else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
         self._lora = find_lora(config)
         self.frozen_factors = {} if self._lora is None else read_frozen_factors(module)
         """The LoRA factors that never train, by name."""
         # Custom training may write into frozen parameters, which must not reach the other modules of this process.
-        base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
-        if config.brought or self._loss.brought or foreign is not None:
+        base = (
+            share_frozen_parameters(module, self._device)
+            if custom_work is None
+            else share_frozen_parameters(module, writable=True)
+        )
+        if config.is_custom_module or self._loss.is_custom or custom_work is not None:
             move_module(module, self._device)
         if work.gradient_checkpointing:
             enable_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
-        self._examples: Source | None = None
+        self._examples: ExampleSource | None = None
         self._fisher_module: torch.nn.Module | None = None
         self._loaded: VectorizedModule | None = None
         self._module_buffers: ModuleBuffers | None = None
-        if config.brought or foreign is not None:
+        if config.is_custom_module or custom_work is not None:
             self._loaded = VectorizedModule(
-                module, self.layout, config.buffer_mode, self._device, self._loss, lent=foreign is not None, base=base
+                module,
+                self.layout,
+                config.buffer_mode,
+                self._device,
+                self._loss,
+                is_exposed=custom_work is not None,
+                shared_frozen=base,
             )
-            self._module_buffers = self._loaded.held if any(True for _ in module.buffers()) else None
+            self._module_buffers = self._loaded.module_buffers if any(True for _ in module.buffers()) else None
         self._module_check: ModuleCheckResult | None = None
-        if foreign is not None and self._loaded is not None:
-            self.plan = KernelChoice(CustomKernel.name, 1, foreign.describe())
-            self._kernel: Kernel = CustomKernel(foreign.open(self._loaded, data, work, seed))
+        if custom_work is not None and self._loaded is not None:
+            self.kernel_choice = KernelChoice(CustomKernel.name, 1, custom_work.describe())
+            self._kernel: Kernel = CustomKernel(custom_work.open(self._loaded, data, work, seed))
         else:
-            self.plan = self._select_kernel()
-            self._kernel = self._build_kernel(self.plan, data, work)
+            self.kernel_choice = self._select_kernel()
+            self._kernel = self._build_kernel(self.kernel_choice, data, work)
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
-        fitting = count_fitting(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
-        self.group = fitting if self.plan.is_sequential else self.plan.lane
+        fitting = count_fitting_items(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
+        self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
         plain = self._module_buffers is None and not find_paused_tensors(self._lora, self.layout, 1)
-        self.cutter = LaneSplitter(self._kernel, self.group, work.clip_update) if plain else None
+        self.lane_splitter = LaneSplitter(self._kernel, self.clients_per_call, work.clip_update) if plain else None
         """Splits clients into groups (lanes) that can be batched with the clients of other nodes.
 
         It is None if the model has buffers or tensors that pause in some rounds. Only `train_lanes` handles these.
@@ -159,46 +169,48 @@ class Trainer:
 
         `numbers` extend the seed, so gossip clients can start differently.
         """
-        shape, fields = self._data.input_shape, find_fields(self._data)
-        return build(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
+        shape, fields = self._data.input_shape, find_input_fields(self._data)
+        return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
 
     def _select_kernel(self) -> KernelChoice:
         """Choose how to run local training. A custom model or loss is first tested on a few examples."""
         config, module, loss, shape, sample = self._config, self.module, self._loss, self._data.input_shape, None
-        if config.trained_by == "sequential" and not loss.brought:
+        if config.training_kernel_name == "sequential" and not loss.is_custom:
             # The tests would cost several training steps of a large model, on every host.
             self._module_check = ModuleCheckResult("sequential", "the model is pretrained")
-        elif config.brought or loss.brought:
+        elif config.is_custom_module or loss.is_custom:
             sample = self._get_trial_batch()
             self._module_check = check_module(config, module, *sample, loss, self._outputs)
         device = str(self._device)
         choice = choose_kernel(
-            config, self.work, module, shape, device, loss, tokens=self._tokens, found=self._module_check
+            config, self.work, module, shape, device, loss, tokens=self._tokens, module_check=self._module_check
         )
         if self._device.type == "cpu" and not self._tokens:
-            choice = tune(choice, self.work, module, shape, loss)
+            choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
             return choice
-        return KernelCheck(module, loss, self._module_buffers, *sample, self._seed, self._build_kernel).confirm_choice(
-            choice
-        )
+        return KernelCheck(
+            module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
+        ).confirm_or_fall_back(choice)
 
     def _get_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
         client = int(np.argmax(self._counts))
         # Repeat examples if the client has too few.
         positions = np.arange(TRIAL_EXAMPLES) % max(1, int(self._counts[client]))
-        examples = create_source(self._data, self._device).rows(np.array([client]), positions[None])
+        examples = create_example_source(self._data, self._device).gather_examples(np.array([client]), positions[None])
         return examples[0][0], examples[1][0]
 
-    def _build_kernel(self, choice: KernelChoice, data: ClientData, work: LocalWork) -> Kernel:
+    def _build_kernel(self, choice: KernelChoice, data: ClientData, work: LocalTrainingConfig) -> Kernel:
         """Build the chosen implementation of local training (the kernel) for some data and training settings."""
         if isinstance(data, QuadraticData):
             return QuadraticKernel(data, work, self._seed)
         module, module_check = self.module, self._module_check
         common = (self.layout, data, work, self._seed, self._device)
         norm_layers, unused = (
-            ((), frozenset[int]()) if module_check is None else (module_check.resting, module_check.unused)
+            ((), frozenset[int]())
+            if module_check is None
+            else (module_check.running_stats_layers, module_check.unused_parameters)
         )
         if choice.chain is not None and not choice.is_sequential:
             return LaneKernel(ConvolutionStepper(choice.chain), *common)
@@ -215,10 +227,10 @@ class Trainer:
                 held=self._module_buffers,
                 own=module_check is not None,
                 few=norm_layers,
-                backward=choice.backward,
+                backward=choice.uses_backward,
             )
         if choice.kernel == "stack":
-            return LaneKernel(StackStepper(self.layout, self._loss), *common)
+            return LaneKernel(MlpStepper(self.layout, self._loss), *common)
         return LaneKernel(VmapStepper(module.to(self._device), self._loss, unused), *common)
 
     @property
@@ -226,18 +238,20 @@ class Trainer:
         """The implementation of local training that this trainer has chosen for the model."""
         return self._kernel
 
-    def with_work(self, work: LocalWork, seed: int) -> Trainer:
+    def with_training_settings(self, work: LocalTrainingConfig, seed: int) -> Trainer:
         """Return a trainer that shares this one's module, but has other training settings and another batch seed."""
         assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
         other = copy(self)
-        other.work, other._seed, other.cutter = work, seed, None
-        other._kernel = other._build_kernel(self.plan, self._data, work)
+        other.work, other._seed, other.lane_splitter = work, seed, None
+        other._kernel = other._build_kernel(self.kernel_choice, self._data, work)
         return other
 
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
-        clients = "one client" if self.plan.lane == 1 else f"up to {self.plan.lane} clients"
-        return f"{self.plan.kernel}, trains {clients} at a time on {self._device} ({self.plan.reason})"
+        clients = "one client" if self.kernel_choice.lane_size == 1 else f"up to {self.kernel_choice.lane_size} clients"
+        return (
+            f"{self.kernel_choice.kernel}, trains {clients} at a time on {self._device} ({self.kernel_choice.reason})"
+        )
 
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model as a flat vector.
@@ -245,27 +259,27 @@ class Trainer:
         `numbers` extend the seed, so gossip clients can start differently.
         """
         initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
-        drawn = self._config.start(self.layout, self._seed, *numbers, own=initial)
+        drawn = self._config.create_initial_parameters(self.layout, self._seed, *numbers, module_values=initial)
         if self._initial_values is None:
             assert drawn is not None, "a model that keeps no values of its own has an initializer"
             return drawn
         buffers = self._initial_values[self.layout.size :]
         # A module that initializes itself is built again for each gossip client, so that they start differently.
-        if drawn is None and numbers and self._config.start_file is None:
+        if drawn is None and numbers and self._config.initial_weights_source is None:
             drawn = flatten_module(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
 
-    def complete(self, params: Parameters) -> Parameters:
+    def build_full_model(self, params: Parameters) -> Parameters:
         """Return the full flat model for the server's model `params`. The two differ only under personalization."""
         return params
 
-    def client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
+    def build_client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
         """Return each client's full model, and a mask of the clients that have a personal state.
 
         `params` is the server's model, or one row per client. Without personalization, every client simply gets
         `params`.
         """
-        return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
+        return np.broadcast_to(params, (len(clients), self.layout.total_size)), np.zeros(len(clients), bool)
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
         """Return each client's personalized model if custom training code defines `personalize`, or else `models`."""
@@ -273,11 +287,11 @@ class Trainer:
         return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
 
     @property
-    def personal_names(self) -> tuple[str, ...]:
+    def personal_tensor_names(self) -> tuple[str, ...]:
         """The names of the tensors in which a client's personalized model can differ from the server's model."""
-        buffers = self.segments.whole.buffers
+        buffers = self.segments.full_layout.buffers
         if self.work.work.personalizes:  # Custom work may change any of them.
-            return self.segments.whole.names + buffers.writable_names
+            return self.segments.full_layout.names + buffers.writable_names
         return buffers.writable_names if buffers.local else ()
 
     def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
@@ -287,7 +301,7 @@ class Trainer:
 
         A tensor that the module holds under several names is returned under each of them.
         """
-        layout, first, arrays = self.segments.whole, 0, {}
+        layout, first, arrays = self.segments.full_layout, 0, {}
         tensors: dict[str, torch.Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
         tensors |= self.module.named_buffers(remove_duplicate=False)
         for name in names:
@@ -305,24 +319,24 @@ class Trainer:
         `model.save` says if frozen tensors are included.
         """
         if self._loaded is None:  # A built-in model has no other tensors.
-            return dict(self.layout.views(params))
+            return dict(self.layout.split_into_views(params))
         self._loaded.load(params)
         return self._loaded.copy_state_dict(frozen=self._config.saves_frozen_tensors)
 
     @property
     def example_flops(self) -> float:
         """The estimated FLOPs of the forward pass for one example. For a custom module, all layers count as linear."""
-        if self._config.trained_by == "sequential":
-            fields = find_fields(self._data)
+        if self._config.training_kernel_name == "sequential":
+            fields = find_input_fields(self._data)
             shape = self._data.input_shape if fields is None else fields.fields[0].shape
             return estimate_pretrained_flops(self.module, shape[0] if len(shape) == 1 else None)
-        if self._config.brought or self._config.trained_by == "quadratic":
+        if self._config.is_custom_module or self._config.training_kernel_name == "quadratic":
             return 2.0 * self.layout.size
-        return forward_flops(self.create_module(), self._data.input_shape, tokens=self._tokens)
+        return count_forward_flops(self.create_module(), self._data.input_shape, tokens=self._tokens)
 
     def get_learning_rate(self, round: int) -> float:
         """Return the learning rate of a round's first local step."""
-        return self.work.rate(round)
+        return self.work.get_lr(round)
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return the gradient of each client's loss over all its examples, with one row per client.
@@ -333,7 +347,7 @@ class Trainer:
 
     def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
         """Return each client's mean loss over all its examples for the model `params`, with the module in eval mode."""
-        if not self._config.brought:  # Built-in models behave the same in train and eval mode.
+        if not self._config.is_custom_module:  # Built-in models behave the same in train and eval mode.
             # Copy, because the next lane overwrites this lane's arrays.
             return np.concatenate([lane.losses.copy() for lane in self._take_full_batch_step(params, clients, 1)])
         assert self._loaded is not None, "a custom module is always loaded"
@@ -342,25 +356,25 @@ class Trainer:
         with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
             for row in np.flatnonzero(self._counts[clients]):
                 x, y = self._all_examples(clients[row])
-                generators.seed_from_key(rng.digest(self._seed, "draws"), self._device)
-                losses[row] = self._loss.mean(module(x), y)
+                generators.seed_from_key(rng.derive_key(self._seed, "draws"), self._device)
+                losses[row] = self._loss.compute_batch_mean(module(x), y)
         return losses
 
     def _all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self._examples is None:
-            self._examples = create_source(self._data, self._device)
-        x, y = self._examples.rows(np.array([client]), np.arange(self._counts[client])[None])
+            self._examples = create_example_source(self._data, self._device)
+        x, y = self._examples.gather_examples(np.array([client]), np.arange(self._counts[client])[None])
         return x[0], y[0]
 
     def _take_full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
         """Take one full-batch step with learning rate 1 for each client, whose update is then its negative gradient."""
         if self._full_batch_trainer is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
-            work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
-            if self.work.memory_option is not None:  # All examples at once would not fit.
+            work = LocalTrainingConfig(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
+            if self.work.memory_saving_option is not None:  # All examples at once would not fit.
                 size, recompute = self.work.batch_size, self.work.gradient_checkpointing
                 work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
-            untuned = self.plan.kernel not in TUNED_KERNELS
+            untuned = self.kernel_choice.kernel not in TUNED_KERNELS
             work = replace(work, began_in_old_release=self.work.began_in_old_release, untuned_convolutions=untuned)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
                 work = replace(work, lane_bytes=self.work.lane_bytes)
@@ -380,7 +394,7 @@ class Trainer:
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
         if self._fisher_module is None:
             self._fisher_module = self.create_module().eval()
-            share_frozen(self._fisher_module, self._device)
+            share_frozen_parameters(self._fisher_module, self._device)
             self._fisher_module.to(self._device)
         fisher = np.zeros(deltas.shape, np.float32, like=deltas)
         for row in np.flatnonzero(self._counts[clients]):
@@ -400,29 +414,29 @@ class Trainer:
         contributes to later steps.
         """
         work = self.work
-        if not (work.rate_by_step or work.momentum):
-            return steps * np.float64(work.rate(round))
+        if not (work.has_per_step_lr or work.momentum):
+            return steps * np.float64(work.get_lr(round))
         distances, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
         for step in range(1, int(steps.max(initial=0)) + 1):
             velocity = work.momentum * velocity + 1.0
             moved = 1.0 + work.momentum * velocity if work.nesterov else velocity
-            distances.append(distances[-1] + work.rate(round, step) * moved)
+            distances.append(distances[-1] + work.get_lr(round, step) * moved)
         step_sizes: Vector = np.array(distances)[steps]
         return step_sizes
 
     @property
-    def mixes_rounds(self) -> bool:
+    def can_mix_rounds_in_lane(self) -> bool:
         """Whether clients that train for different rounds can be batched together, as asynchronous training needs."""
         work, kernel = self.work, self._kernel
         plain = isinstance(kernel, LaneKernel) and not work.augment and not has_random_examples(kernel.source)
-        return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
+        return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
-    def carries(self) -> bool:
+    def carries_batches(self) -> bool:
         """Whether each client resumes its shuffled data where it stopped in its last round (`carry_batches`)."""
         return self.work.carry_batches
 
-    def predict_cost(self, clients: Ids) -> npt.NDArray[np.int64]:
+    def predict_client_costs(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the number of examples that each client will process in a round, to estimate its training time."""
         if isinstance(self._data, QuadraticData):
             return np.full(len(clients), self.work.local_steps or self.work.epochs or 1, np.int64)
@@ -433,11 +447,11 @@ class Trainer:
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
         *,
         buffers: npt.NDArray[np.float32] | None = None,
-        given: Callable[[Ids], Given] | None = None,
-        foreign: CustomWorkInputs | None = None,
+        build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None,
+        custom_inputs: CustomWorkInputs | None = None,
     ) -> Iterator[LaneResult]:
         """Train clients in groups (lanes), and yield the result of each group in order of client ID.
 
@@ -458,10 +472,10 @@ class Trainer:
         ------
         CapacityError : a group of clients does not fit in memory.
         """
-        for first in range(0, len(clients), self.group):
-            lane = slice(first, first + self.group)
+        for first in range(0, len(clients), self.clients_per_call):
+            lane = slice(first, first + self.clients_per_call)
             common = params if params.ndim == 1 else params[lane]
-            lane_adjustments = PLAIN if given is None else given(clients[lane])
+            lane_adjustments = NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients[lane])
             starts = (
                 common
                 if lane_adjustments.start is None
@@ -469,20 +483,22 @@ class Trainer:
             )
             if buffers is not None:
                 starts = self._join_buffers(starts, buffers[lane])
-            state = None if kept is None else kept[lane]
+            state = None if optimizer_state is None else optimizer_state[lane]
             try:
-                result = self.train(starts, clients[lane], round, state, lane_adjustments, foreign)
+                result = self.train(starts, clients[lane], round, state, lane_adjustments, custom_inputs)
             except torch.OutOfMemoryError as error:
-                raise CapacityError(self._describe_out_of_memory(min(self.plan.lane, len(clients)))) from error
+                raise CapacityError(
+                    self._describe_out_of_memory(min(self.kernel_choice.lane_size, len(clients)))
+                ) from error
             except (MemoryError, RuntimeError) as error:
                 if is_allocation_error(error):  # This is not the client's fault, so `on_client_error` does not apply.
                     raise CapacityError(describe_allocation_error()) from error
                 raise
-            if lane_adjustments.start is not None and not lane_adjustments.relative:
+            if lane_adjustments.start is not None and not lane_adjustments.delta_from_start:
                 # Add in place. `+=` would also assign to the field, which is frozen.
                 result.deltas.__iadd__(lane_adjustments.start - common[..., : self.layout.size])
             if self.work.clip_update is not None:
-                clip_rows(result.deltas, self.work.clip_update)
+                clip_update_norms(result.deltas, self.work.clip_update)
             yield result
 
     def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
@@ -500,26 +516,26 @@ class Trainer:
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
-        foreign: CustomWorkInputs | None = None,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
+        custom_inputs: CustomWorkInputs | None = None,
     ) -> LaneResult:
         """Train one group of clients for a round, and return their updates before clipping.
 
         `params` is the flat starting model of all clients, or has one row per client.
         """
         if paused := find_paused_tensors(self._lora, self.layout, round):
-            given = replace(given, frozen=given.frozen | paused)
+            adjustments = replace(adjustments, frozen=adjustments.frozen | paused)
         if isinstance(self._kernel, CustomKernel):
-            return self._kernel.train(params, clients, round, kept, given, foreign)
+            return self._kernel.train(params, clients, round, optimizer_state, adjustments, custom_inputs)
         # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
-        if self._module_buffers is None or self.plan.is_sequential:
-            return self._kernel.train(params, clients, round, kept, given)
+        if self._module_buffers is None or self.kernel_choice.is_sequential:
+            return self._kernel.train(params, clients, round, optimizer_state, adjustments)
         rows = np.broadcast_to(params[..., self.layout.size :], (len(clients), self._module_buffers.size))
         self._module_buffers.load(
             copy_to_tensor(rows[0], self._device)
         )  # Constant buffers are the same for all clients.
-        result = self._kernel.train(params[..., : self.layout.size], clients, round, kept, given)
+        result = self._kernel.train(params[..., : self.layout.size], clients, round, optimizer_state, adjustments)
         return replace(result, buffers=rows)
 
     def _describe_out_of_memory(self, lane: int) -> str:

@@ -37,14 +37,14 @@ from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.sums import DELTA
 from fedsim.strategies.rates import Rates, compute_rate_ratio
 
-ERROR = "uplink."
+ERROR_MEMORY_PREFIX = "uplink."
 """The name prefix of the store that holds each client's compression error for error feedback."""
-WRITTEN = "uplink round"
+LAST_SENT_ROUND = "uplink round"
 """The name of the store for the round of each client's last message, which rescaling to a new learning rate needs."""
 
 
 @dataclass(frozen=True)
-class UplinkPlan:
+class UplinkSettings:
     """The settings with which clients compress what they send to the server.
 
     `scales` holds each client's factor for weighted error feedback (EF21-W). `rescales_memories` says whether the
@@ -54,48 +54,50 @@ class UplinkPlan:
     codec: Codec
     seed: int
     scales: tuple[float, ...] | None = None
-    rescales: bool = False
+    rescales_memories: bool = False
 
     @property
-    def memories(self) -> tuple[str, ...]:
+    def feedback_memory_names(self) -> tuple[str, ...]:
         """The names of the additional vectors that each client must store for error feedback.
 
         >>> from fedsim.compression.sign import Sign
-        >>> UplinkPlan(Sign(feedback="ef14"), 0).memories, UplinkPlan(Sign(), 0).memories
+        >>> UplinkSettings(Sign(feedback="ef14"), 0).memories, UplinkSettings(Sign(), 0).memories
         (('uplink.delta',), ())
         """
-        return (ERROR + DELTA,) if self.codec.feedback == "ef14" else ()
+        return (ERROR_MEMORY_PREFIX + DELTA,) if self.codec.feedback == "ef14" else ()
 
 
 @dataclass
-class Uplink:
+class UplinkCompressor:
     """Compresses the vectors that a group of clients sends to the server in one round, and counts the bytes.
 
     `sent_bytes` is the total size of the messages, and `squared_norm_sum` adds up the decoded updates' squared norms.
     """
 
-    plan: UplinkPlan
+    settings: UplinkSettings
     memories: Mapping[str, Memory]
     rates: Rates
     round: int
-    active: npt.NDArray[np.bool_] | None = None
+    sent_mask: npt.NDArray[np.bool_] | None = None
     """A mask of the parameters that are sent in this round, or None for all. The others are decoded as zero."""
-    payload: int = 0
-    square: float = 0.0
-    notes: dict[str, Rows] = field(default_factory=dict)
+    sent_bytes: int = 0
+    squared_norm_sum: float = 0.0
+    pending_errors: dict[str, Rows] = field(default_factory=dict)
     """The compression errors of the clients that have just sent, by store name, until the node stores them."""
 
-    def send(self, name: str, clients: Ids, rows: Rows, known: Rows | None = None) -> Rows:
+    def compress_and_decode(self, name: str, clients: Ids, rows: Rows, known: Rows | None = None) -> Rows:
         """Compress one vector per client with error feedback, and return the vectors as the server decodes them.
 
         `known` is the server's previous copy of these vectors, if it has one. Only the change is then compressed.
         """
-        feedback = self.plan.codec.feedback
+        feedback = self.settings.codec.feedback
         if known is not None and feedback != "ef21":
-            if self.plan.codec.whole(self._count_sent_entries(rows)):  # `known + (rows - known)` would be rounded
+            if self.settings.codec.is_lossless(
+                self._count_sent_entries(rows)
+            ):  # `known + (rows - known)` would be rounded
                 return self._compress_rows(name, clients, rows)
             return known + self._compress_rows(name, clients, rows - known, contract=True)
-        memory = self.memories.get(name if feedback == "ef21" else ERROR + name)
+        memory = self.memories.get(name if feedback == "ef21" else ERROR_MEMORY_PREFIX + name)
         if feedback == "none" or memory is None:
             decoded = self._compress_rows(name, clients, rows)
         else:
@@ -107,10 +109,10 @@ class Uplink:
                 corrected = rows.copy()
                 corrected[positions] += old  # Send the previous error along.
                 decoded = self._compress_rows(name, clients, corrected, contract=True)
-                self.notes[ERROR + name] = corrected - decoded
+                self.pending_errors[ERROR_MEMORY_PREFIX + name] = corrected - decoded
         if name == DELTA:  # `UpdateDelivery` computes the same statistic before compression.
-            decoded = decoded if self.active is None else np.where(self.active, decoded, np.float32(0.0))
-            self.square += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
+            decoded = decoded if self.sent_mask is None else np.where(self.sent_mask, decoded, np.float32(0.0))
+            self.squared_norm_sum += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
         return decoded
 
     def _count_sent_entries(self, rows: Rows) -> int:
@@ -118,16 +120,16 @@ class Uplink:
 
         Parameters that are paused in this round are not.
         """
-        return rows.shape[1] if self.active is None else int(self.active.sum())
+        return rows.shape[1] if self.sent_mask is None else int(self.sent_mask.sum())
 
     def count_sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
         """Record the bytes of scalars that clients sent instead of updates, and the norms of the rebuilt updates."""
-        self.payload += sum(self.plan.codec.nbytes(len(values)) for values in scalars)
-        self.square += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
+        self.sent_bytes += sum(self.settings.codec.count_bytes(len(values)) for values in scalars)
+        self.squared_norm_sum += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
     def count_uncompressed(self, count: int, size: int) -> None:
         """Add `count` uncompressed float32 vectors of length `size` to the number of bytes sent."""
-        self.payload += VALUE_BYTES * count * size
+        self.sent_bytes += VALUE_BYTES * count * size
 
     def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, positions: Ids, old: Rows) -> Rows:
         """Apply EF21: return each client's previous vector plus the compressed change.
@@ -136,10 +138,10 @@ class Uplink:
         """
         width = self._count_sent_entries(rows)
         self.count_uncompressed(len(clients) - len(positions), width)
-        if self.plan.codec.whole(width):
-            self.payload += self.plan.codec.nbytes(width) * len(positions)
+        if self.settings.codec.is_lossless(width):
+            self.sent_bytes += self.settings.codec.count_bytes(width) * len(positions)
             return rows
-        returning, scales = clients[positions], self.plan.scales
+        returning, scales = clients[positions], self.settings.scales
         change = rows[positions] - old
         if scales is not None:
             client_scales = np.array(scales, np.float32)[returning][:, None]
@@ -151,23 +153,25 @@ class Uplink:
         return decoded
 
     def _compress_rows(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
-        codec, seed, size = self.plan.codec, self.plan.seed, self._count_sent_entries(rows)
-        self.payload += codec.nbytes(size) * len(clients)
-        if codec.whole(size):
-            return rows if self.active is None else np.where(self.active, rows, np.float32(0.0))
+        codec, seed, size = self.settings.codec, self.settings.seed, self._count_sent_entries(rows)
+        self.sent_bytes += codec.count_bytes(size) * len(clients)
+        if codec.is_lossless(size):
+            return rows if self.sent_mask is None else np.where(self.sent_mask, rows, np.float32(0.0))
         rows = np.asarray(rows)  # This downloads them from a GPU.
-        decoded, sent = np.zeros_like(rows), slice(None) if self.active is None else self.active
+        decoded, sent = np.zeros_like(rows), slice(None) if self.sent_mask is None else self.sent_mask
         for place, client in enumerate(clients.tolist()):
-            generator = rng.stream(seed, f"uplink {name}", self.round, client)
-            decoded[place, sent] = codec.code(rows[place, sent].copy(), generator)  # A codec may modify its argument.
+            generator = rng.create_generator(seed, f"uplink {name}", self.round, client)
+            decoded[place, sent] = codec.compress(
+                rows[place, sent].copy(), generator
+            )  # A codec may modify its argument.
         if contract and codec.unbiased:
-            decoded /= np.float32(1.0 + (codec.variance(size) or 0.0))
+            decoded /= np.float32(1.0 + (codec.get_variance_bound(size) or 0.0))
         return decoded
 
     def _rescale_to_rate(self, name: str, clients: Ids, old: Rows) -> Rows:
-        if not self.plan.rescales or name != DELTA or not len(clients):
+        if not self.settings.rescales_memories or name != DELTA or not len(clients):
             return old
-        _, written = self.memories[WRITTEN].read(clients)
+        _, written = self.memories[LAST_SENT_ROUND].read(clients)
         now = self.rates(self.round)
         factors = [compute_rate_ratio(now, self.rates(int(last_round))) for last_round in written[:, 0]]
         if all(factor == 1.0 for factor in factors):

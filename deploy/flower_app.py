@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from fedsim.flower.app import apps
+from fedsim.flower.app import create_apps
 
-_apps = apps(Path(__file__).parents[1])
+_apps = create_apps(Path(__file__).parents[1])
 # Flower searches the source of this file for these two names.
 server_app = _apps[0]
 client_app = _apps[1]

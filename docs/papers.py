@@ -13,9 +13,9 @@ from pathlib import Path
 from shutil import copyfile
 from typing import Any
 
-from fedsim.analysis.cards.files import RESULT
+from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.paper_table import escape_markdown
-from fedsim.study.reproduce import list_builtin_cards, read_about
+from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
 FOLDER = Path(__file__).parent
 SAVED_RESULTS = FOLDER / "cards"
@@ -65,7 +65,7 @@ def save_results(folders: Sequence[str]) -> None:
     """Copy the result file of each given `fedsim reproduce` output folder to `docs/cards`."""
     SAVED_RESULTS.mkdir(exist_ok=True)
     for folder in folders:
-        path = Path(folder) / RESULT
+        path = Path(folder) / JSON_FILE
         copyfile(path, SAVED_RESULTS / f"{json.loads(path.read_text())['card']}.json")
 
 
@@ -152,7 +152,7 @@ def _format_missing_cards(names: Sequence[str]) -> str:
         return ""
     rows = []
     for name in names:
-        card, dataset = read_about(list_builtin_cards()[name])
+        card, dataset = read_card_section(list_builtin_cards()[name])
         assert card is not None, f"{name}: a built-in card must be valid"
         note = " (you supply the files)" if card.files else ""
         cells = (f"`fedsim reproduce {name}`", escape_markdown(card.title), f"{dataset}{note}")

@@ -22,10 +22,10 @@ from fedsim.cli import COMMANDS
 from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import personal
 from fedsim.metrics import FACTS, METRICS, Metric
-from fedsim.optimizers.server import catalogue as transforms
+from fedsim.optimizers.server import get_catalog as transforms
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
-from fedsim.scenario.schema import SHORT, json_schema
+from fedsim.scenario.schema import SHORTHAND_SCHEMA_TITLE, json_schema
 from fedsim.strategies import corrections
 
 FOLDER = Path(__file__).parent
@@ -149,14 +149,14 @@ LATER_DECILE = re.compile(r"_p([2-9]|10)$")
 
 def build_pages() -> dict[str, str]:
     """Return the text of each reference page, keyed by its path relative to `docs`."""
-    rules = {name: import_module(cls.__module__) for name, cls in strategies.catalogue().items()}
-    correction_modules = {name: import_module(cls.__module__) for name, cls in corrections.catalogue().items()}
-    personal_modules = {name: import_module(cls.__module__) for name, cls in personal.catalogue().items()}
+    rules = {name: import_module(cls.__module__) for name, cls in strategies.get_catalog().items()}
+    correction_modules = {name: import_module(cls.__module__) for name, cls in corrections.get_catalog().items()}
+    personal_modules = {name: import_module(cls.__module__) for name, cls in personal.get_catalog().items()}
     optimizers = {kind: import_module(cls.__module__) for kind, cls in transforms().items()}
     environment = {
         "## Processes": {f"kind: {name}": cls for name, cls in participation.catalogue().items()},
         "## Distributions of participation probabilities": {
-            f"law: {name}": cls for name, cls in participation.laws().items()
+            f"law: {name}": cls for name, cls in participation.get_probability_distributions().items()
         },
         "## Stragglers and failures": {"devices": Devices, "faults": Faults},
     }
@@ -313,7 +313,7 @@ def _describe_values(node: Node, definitions: Node) -> str:
         return ", ".join(f"`{_format_value(value)}`" for value in node["enum"])
     for union in ("anyOf", "oneOf", "allOf"):
         if union in node:
-            choices = (choice for choice in node[union] if choice.get("title") != SHORT)
+            choices = (choice for choice in node[union] if choice.get("title") != SHORTHAND_SCHEMA_TITLE)
             *others, last = dict.fromkeys(_describe_values(choice, definitions) for choice in choices)
             return f"{', '.join(others)} or {last}" if others else last
     kind = node.get("type", "object")
@@ -335,7 +335,7 @@ def _format_bounds(node: Node) -> str:
 
 def _find_references(node: Any) -> Iterator[str]:
     """Yield the names of the schema definitions that a part of the schema refers to, in order."""
-    if isinstance(node, Mapping) and node.get("title") != SHORT:
+    if isinstance(node, Mapping) and node.get("title") != SHORTHAND_SCHEMA_TITLE:
         if "$ref" in node:
             yield node["$ref"].removeprefix(PREFIX)
         for value in node.values():
@@ -372,7 +372,7 @@ def _format_metric(metric: Metric) -> str:
     meaning, runs = metric.meaning.replace("|", "\\|"), ", ".join(FACTS[fact] for fact in metric.when) or "all"
     if metric.name.endswith("_p1"):
         meaning += "; the suffixes `_p2` to `_p10` give the other deciles"
-    cells = (f"`{metric.name}`", metric.words, metric.unit, metric.better or "", meaning, runs, ", ".join(marks))
+    cells = (f"`{metric.name}`", metric.display_name, metric.unit, metric.better or "", meaning, runs, ", ".join(marks))
     return f"| {' | '.join(cells)} |\n"
 
 

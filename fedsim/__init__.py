@@ -4,7 +4,7 @@ Use `run` for one scenario, `compare`, `sweep` and `phase` for studies of many r
 
 >>> import fedsim
 >>> sorted(fedsim.__all__)[:4]
-['LinearSum', 'Rule', 'Run', 'Work']
+['LinearSum', 'LocalTrainingResult', 'Rule', 'Run']
 """
 
 from __future__ import annotations
@@ -14,34 +14,47 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.compat import install_aliases
 from fedsim.supported import unsupported_reason
-from fedsim.variables import set_early
+from fedsim.variables import set_import_time_variables
 
 if TYPE_CHECKING:
     from fedsim.analysis.frames import load
     from fedsim.api import compare, phase, resume, run, sweep
-    from fedsim.core.client_work import Work
+    from fedsim.core.client_work import LocalTrainingResult
     from fedsim.core.contracts import LinearSum, Rule
     from fedsim.engine.run.run import Run
 
     __version__: str
 
-set_early()
+set_import_time_variables()
 install_aliases()
 
 _WHERE = {
     "LinearSum": "fedsim.core.contracts",
+    "LocalTrainingResult": "fedsim.core.client_work",
     "Rule": "fedsim.core.contracts",
     "Run": "fedsim.engine.run.run",
-    "Work": "fedsim.core.client_work",
     "compare": "fedsim.api",
     "load": "fedsim.analysis.frames",
     "phase": "fedsim.api",
     "resume": "fedsim.api",
     "run": "fedsim.api",
     "sweep": "fedsim.api",
+    "Work": "fedsim.core.client_work",  # The name of `LocalTrainingResult` in release 0.2.
 }
 
-__all__ = ["LinearSum", "Rule", "Run", "Work", "__version__", "compare", "load", "phase", "resume", "run", "sweep"]
+__all__ = [
+    "LinearSum",
+    "LocalTrainingResult",
+    "Rule",
+    "Run",
+    "__version__",
+    "compare",
+    "load",
+    "phase",
+    "resume",
+    "run",
+    "sweep",
+]
 
 
 def __getattr__(name: str) -> Any:

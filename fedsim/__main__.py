@@ -18,7 +18,7 @@ def main() -> int:
         from fedsim.cli import main as command_line
         from fedsim.system import garbage_collection
 
-        garbage_collection.collect_seldom()
+        garbage_collection.raise_gc_threshold()
         code = command_line()
         garbage_collection.skip_final_collection()
     except KeyboardInterrupt:

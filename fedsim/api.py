@@ -10,7 +10,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import Scenario, from_dict, load, override, warnings
+from fedsim.scenario import Scenario, find_warnings, from_dict, load, override
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOADER = "fedsim.plugins.reference"
+PLUGIN_LOADER_MODULE = "fedsim.plugins.reference"
 """The name of the module that imports plugin files. If it is on the call stack, a plugin file is being imported."""
 
 
@@ -54,7 +54,7 @@ def _reject_call_during_import() -> None:
     """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
-        if frame.f_globals.get("__name__") == LOADER:
+        if frame.f_globals.get("__name__") == PLUGIN_LOADER_MODULE:
             raise ScenarioError(
                 "this file calls fedsim while it is being imported as a plugin; "
                 "move the call under if __name__ == '__main__':"
@@ -71,13 +71,13 @@ def to_dotted_overrides(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
     return [(_to_dotted_key(name, value), value) for name, value in overrides.items()]
 
 
-SHORT = {"loss": "task.loss", "client_work": "client.work"}
+KEYWORD_SHORTHANDS = {"loss": "task.loss", "client_work": "client.work"}
 """The keyword arguments of `fedsim.run` that are short for a dotted scenario key, with that key."""
 
 
 def _to_dotted_key(name: str, value: Any) -> str:
     is_list = isinstance(value, Sequence) and not isinstance(value, str)
-    return "task.metrics" if name == "metrics" and is_list else SHORT.get(name, name).replace("__", ".")
+    return "task.metrics" if name == "metrics" and is_list else KEYWORD_SHORTHANDS.get(name, name).replace("__", ".")
 
 
 def run(
@@ -127,15 +127,15 @@ def run(
     from fedsim.engine.round.callbacks import Callbacks
 
     scenario, user_callbacks = read(source, overrides), Callbacks.from_argument(callbacks)
-    for warning in warnings(scenario, alone=True):
+    for warning in find_warnings(scenario, single_run=True):
         log.warning("%s", warning)
     folder = None if out is None else os.fspath(out)
     with prestart_fork_server(scenario) as fork_server:
-        from fedsim.engine.run.run import execute
+        from fedsim.engine.run.run import execute_run
         from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [ConsoleSink(_create_console())] if verbose else ()
-        return execute(
+        return execute_run(
             scenario, out=folder, overwrite=overwrite, sinks=sinks, callbacks=user_callbacks, fork_server=fork_server
         )
 
@@ -209,30 +209,30 @@ def compare(
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
     from fedsim.study.personal_variants import add_personal_variants
-    from fedsim.study.search.tuning import Asked
-    from fedsim.study.strategies import read_with_strategies
+    from fedsim.study.search.tuning import TuningRequest
+    from fedsim.study.strategies import load_with_strategies
 
     variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
         variants, changes = add_personal_variants(source, variants, personalization, changes)
     return run_all(
-        read_with_strategies(source, variants, changes),
+        load_with_strategies(source, variants, changes),
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,
         target=None if target is None else parse_target(target),
         last=last,
-        tune=Asked.of(tune, tune_seeds, tune_metric),
+        tune=TuningRequest.from_options(tune, tune_seeds, tune_metric),
         overwrite=overwrite,
         parallel=parallel,
         lanes=lanes,
-        tell=_print_run if verbose else None,
+        on_result=_print_run if verbose else None,
     )
 
 
 def _print_run(run: ComparedRun) -> None:
-    numbers = "  ".join(f"{name} {value:.4g}" for name, value in run.outcome.headlines.items())
+    numbers = "  ".join(f"{name} {value:.4g}" for name, value in run.outcome.main_metrics.items())
     _create_console().print(
         f"{run.label}, seed {run.seed}: {run.outcome.status}  {numbers}".rstrip(),
         markup=False,
@@ -340,18 +340,18 @@ def phase(
     """
     _reject_call_during_import()
     from fedsim.study.axes import build_axis, parse_grid
+    from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
-    from fedsim.study.phase import read_family
-    from fedsim.study.seeds import seed_numbers
+    from fedsim.study.seeds import resolve_seeds
 
     columns, rows = parse_grid(grid)
     x_axis, y_axis = build_axis("x", x, columns), build_axis("y", y, rows)
-    scenario = read_family(source, family, to_dotted_overrides(overrides))
+    scenario = load_phase_scenario(source, family, to_dotted_overrides(overrides))
     return run_all(
         scenario,
         x_axis,
         y_axis,
-        seeds=seed_numbers(seeds, scenario.seed),
+        seeds=resolve_seeds(seeds, scenario.seed),
         updates=updates,
         probes=probes,
         trials=trials,
@@ -359,7 +359,7 @@ def phase(
         parallel=parallel,
         lanes=lanes,
         overwrite=overwrite,
-        say=print if verbose else None,
+        on_progress=print if verbose else None,
     )
 
 
@@ -400,10 +400,12 @@ def resume(
         longer = fedsim.resume(run.folder, rounds=40)
     """
     _reject_call_during_import()
-    from fedsim.engine.run.bucket import run_folder_of
+    from fedsim.engine.run.bucket import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.scenario.loading import providing_objects
 
     options = to_dotted_overrides(objects)
     with providing_objects(options):
-        return continue_run(run_folder_of(os.fspath(folder), out), rounds=rounds, strict=strict, unchanged=options)
+        return continue_run(
+            resolve_run_folder(os.fspath(folder), out), rounds=rounds, strict=strict, repeated_overrides=options
+        )

@@ -23,9 +23,8 @@ from fedsim.member_aliases import add_keyword_alias, add_member_aliases
 from fedsim.renamed import RENAMED
 
 MOVED = {
-    "fedsim.core.uplink:DOOR": "fedsim.compression.plugin:EXTENSION_POINT",
     "fedsim.analysis.cards.card": "fedsim.scenario.card",
-    "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write",
+    "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write_comparison_files",
     "fedsim.analysis.comparison_tables": "fedsim.analysis.comparison",
     "fedsim.analysis.curves.drawn": "fedsim.analysis.curves.plot",
     "fedsim.analysis.curves.figure": "fedsim.scenario.figure",
@@ -71,6 +70,7 @@ MOVED = {
     "fedsim.core.uplink": "fedsim.compression",
     "fedsim.core.uplink.codec": "fedsim.core.codec",
     "fedsim.core.uplink.foreign": "fedsim.compression.plugin",
+    "fedsim.core.uplink:DOOR": "fedsim.compression.plugin:EXTENSION_POINT",
     "fedsim.core:Combination": "fedsim.core.coefficients:Coefficients",
     "fedsim.data.cifar": "fedsim.data.images.cifar",
     "fedsim.data.foreign": "fedsim.data.plugin",
@@ -90,7 +90,7 @@ MOVED = {
     "fedsim.data:Npz": "fedsim.data.npz:Npz",
     "fedsim.data:Quadratic": "fedsim.data.quadratic:Quadratic",
     "fedsim.data:Synthetic": "fedsim.data.synthetic:Synthetic",
-    "fedsim.data:partitions": "fedsim.data.partitions:catalogue",
+    "fedsim.data:partitions": "fedsim.data.partitions:get_catalog",
     "fedsim.engine.checkpoint.remote": "fedsim.system.remote_folder",
     "fedsim.engine.comparison": "fedsim.analysis.comparison",
     "fedsim.engine.experiment.accountant": "fedsim.privacy.accountant",
@@ -180,7 +180,7 @@ MOVED = {
     "fedsim.strategies.mixing": "fedsim.strategies.peers.mixing",
     "fedsim.strategies.shorthands.corrected": "fedsim.strategies.shorthands.base",
     "fedsim.strategies.ticks": "fedsim.strategies.peers.asynchronous",
-    "fedsim.strategies.ticks:Uniform": "fedsim.strategies.peers.asynchronous:UniformWait",
+    "fedsim.strategies.ticks:Uniform": "fedsim.strategies.peers.asynchronous:UniformDelay",
     "fedsim.strategies.topology": "fedsim.graphs.topology",
     "fedsim.study.cluster.dealing": "fedsim.study.cluster.dispatch",
     "fedsim.study.cluster.parcels": "fedsim.study.cluster.file_transfer",

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 
-ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+SINGLE_THREAD_VARIABLES = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 """The environment variables that limit numerical libraries to one thread, in the processes that fedsim starts.
 
 With one thread, results do not depend on the number of cores, and forking is safe.
 """
 
-EARLY = {
+IMPORT_TIME_VARIABLES = {
     "MKL_CBWR": "AVX2",  # Read at MKL's first call, which can be in the constructor of a user's model.
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # Read at the first matrix product on a GPU.
     "FLWR_TELEMETRY_ENABLED": "0",  # Read when Flower is imported. Flower sends telemetry by default.
@@ -22,10 +22,10 @@ EARLY = {
 """The environment variables that `import fedsim` sets in every process, including the user's own."""
 
 
-def set_early() -> None:
+def set_import_time_variables() -> None:
     """Set the environment variables that MKL, cuBLAS and Flower read only once, unless the user has set them.
 
     Call this before any computation and before importing Flower.
     """
-    for name, value in EARLY.items():
+    for name, value in IMPORT_TIME_VARIABLES.items():
         os.environ.setdefault(name, value)

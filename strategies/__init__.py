@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any
 
 from fedsim.compat import import_old_package
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.strategies import clusters, shorthands
 
 if __name__ == "strategies":  # Imported from a checkout by its name in release 0.1.
@@ -18,9 +18,9 @@ if __name__ == "strategies":  # Imported from a checkout by its name in release 
 
 
 @cache
-def catalogue() -> dict[str, type[Any]]:
+def get_catalog() -> dict[str, type[Any]]:
     """Return the built-in strategies by their name in `strategy: {name: ...}`."""
-    classes = discover(__name__, __path__, "name")
+    classes = discover_config_classes(__name__, __path__, "name")
     for package in (shorthands, clusters):
-        classes |= discover(package.__name__, package.__path__, "name")
+        classes |= discover_config_classes(package.__name__, package.__path__, "name")
     return dict(sorted(classes.items()))

@@ -29,7 +29,7 @@ from fedsim.strategies.inverse import check_uniform_weights
 
 
 @dataclass(frozen=True)
-class CacheState:
+class CA2FLState:
     """CA2FL's server state: the mean of all clients' cached updates, and which clients have delivered, if needed."""
 
     mean: Vector
@@ -38,7 +38,7 @@ class CacheState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CA2FL(Rule[CacheState]):
+class CA2FL(Rule[CA2FLState]):
     """CA2FL: correct a buffer of asynchronous updates with every client's cached update (Wang et al. 2024).
 
     >>> rule = CA2FL()
@@ -50,28 +50,28 @@ class CA2FL(Rule[CacheState]):
     """
 
     asynchronous: ClassVar[bool] = True
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
     memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["ca2fl"] = "ca2fl"
     mean_over: Literal["all", "seen"] = "all"
     """Take the mean of the cached updates over all clients, or over those that have delivered so far."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
         yield from check_uniform_weights(self.weights, "ca2fl")
 
-    def start(self, params: Parameters, population: Population) -> CacheState:
+    def start(self, params: Parameters, population: Population) -> CA2FLState:
         """Return CA2FL's initial state, in which the mean of the cached updates is zero."""
         seen = np.zeros(population.num_clients, bool) if self.mean_over == "seen" else None
-        return CacheState(np.zeros(len(params)), seen, population)
+        return CA2FLState(np.zeros(len(params)), seen, population)
 
-    def ask(self, state: CacheState, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: CA2FLState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of new minus cached updates twice: exact for the step, and as stored for the running mean."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
-    def step(self, state: CacheState, cohort: Cohort, sums: Sums) -> tuple[CacheState, Vector | None]:
+    def step(self, state: CA2FLState, cohort: Cohort, sums: Sums) -> tuple[CA2FLState, Vector | None]:
         """Return the mean of all cached updates plus the buffer's mean of new minus cached updates."""
         count, cached, seen = state.population.num_clients, state.mean, state.seen
         if seen is not None:
@@ -80,9 +80,9 @@ class CA2FL(Rule[CacheState]):
             seen[cohort.clients] = True
         if len(cohort) == 0:
             return state, cached
-        after = CacheState(state.mean + sums["innovation"] / count, seen, state.population)
+        after = CA2FLState(state.mean + sums["innovation"] / count, seen, state.population)
         return after, sums["update"] / len(cohort) + cached
 
-    def memory_mean(self, state: CacheState) -> Vector:
+    def get_stored_update_mean(self, state: CA2FLState) -> Vector:
         """Return the mean of the cached updates of all clients."""
         return state.mean

@@ -54,7 +54,7 @@ class FedAR(Rule[UpdateAges]):
     ([4.0], [0, 1])
     """
 
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
 
     name: Literal["fedar"] = "fedar"
     gamma: Annotated[float, Gt(0), Le(1)] = 0.5

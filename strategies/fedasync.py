@@ -22,7 +22,7 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Gt, Le
 
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.core.sums import LAG
+from fedsim.core.sums import MODEL_LAG
 from fedsim.strategies.staleness import AnyStalenessWeight
 from fedsim.strategies.staleness.polynomial import Polynomial
 
@@ -53,7 +53,9 @@ class FedAsync(Rule[Population]):
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the updates and, if any is stale, of each start model minus the current one."""
         shares = state.weights[cohort.clients] * self.mixing * self.staleness.compute(cohort.staleness)
-        return {"update": LinearSum(shares)} | ({"lag": LinearSum(shares, of=LAG)} if cohort.staleness.any() else {})
+        return {"update": LinearSum(shares)} | (
+            {"lag": LinearSum(shares, of=MODEL_LAG)} if cohort.staleness.any() else {}
+        )
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
         """Return the step from the global model toward the arriving client models, averaged over the buffer."""

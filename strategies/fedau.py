@@ -50,13 +50,13 @@ class FedAU(Rule[IntervalEstimatorState]):
     cutoff: Annotated[int, Ge(1)] | None = 50
     """The longest interval between participations that is counted (the paper's K); null means no cutoff."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights; FedAU assumes 1/N."""
         yield from check_uniform_weights(self.weights, "fedau")
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
         """Start with an aggregation weight of 1 for every client."""
-        return intervals.start(population.num_clients)
+        return intervals.create_estimator(population.num_clients)
 
     def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of the updates, each weighted by its client's mean participation interval divided by N."""
@@ -66,9 +66,9 @@ class FedAU(Rule[IntervalEstimatorState]):
         self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
     ) -> tuple[IntervalEstimatorState, Vector | None]:
         """Return the weighted sum as the model update, and update each client's mean participation interval."""
-        after = intervals.advance(state, cohort.clients, self.cutoff)
+        after = intervals.update_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
-    def diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
         """Report each client's aggregation weight, and which absences reached the `cutoff` in this round."""
         return intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -22,7 +22,7 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse import InverseProbabilities, Probabilities, create_inverse_probabilities
@@ -43,18 +43,18 @@ class FedAvg(Rule[InverseProbabilities]):
     [4.0]
     """
 
-    forms: ClassVar[tuple[str, ...]] = ("normalise",)
+    variant_options: ClassVar[tuple[str, ...]] = ("normalise",)
     name: Literal["fedavg"] = "fedavg"
     normalise: Literal["participants", "population", "inverse_probability"] = "participants"
     """Divide by the participants' weight, divide by the weight of all clients, or scale each update by 1/p_i."""
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
-    server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
+    server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
     """Noise multiplier: the standard deviation of Gaussian noise on the sum of updates, divided by its sensitivity."""
-    dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
 
-    def unbiased(self) -> bool:
+    def is_unbiased(self) -> bool:
         """Return True if updates are divided by known participation probabilities, which makes their sum unbiased."""
         return self.needs_probabilities()
 
@@ -78,12 +78,12 @@ class FedAvg(Rule[InverseProbabilities]):
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
         """Return the weighted sum as the update, divided by the participants' total weight if `normalise` says so."""
-        after, divided = state.advance(cohort), self.normalise == "participants"
+        after, divided = state.update_estimate(cohort), self.normalise == "participants"
         # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
             return after, None
         return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
 
-    def diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
         """Report the estimated inverse participation probabilities, if they are estimated."""
-        return state.diagnostics(cohort)
+        return state.build_diagnostics(cohort)

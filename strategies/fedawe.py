@@ -30,17 +30,17 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Gt
 
-from fedsim.core.client_hooks import AHEAD, NOTHING, Order
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Sums, Vector
-from fedsim.strategies.own_models import OFFSET, LastRounds, OwnModelRule
+from fedsim.strategies.own_models import OFFSET, ClientModelRule, ClientModelState
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedAWE(OwnModelRule):
+class FedAWE(ClientModelRule):
     """FedAWE: scale each update by the rounds since the client last participated (Xiang et al. 2024).
 
-    >>> from fedsim.conformance import Problem, play
-    >>> [round(moment.params.item(), 4) for moment in play(FedAWE(), Problem(), [[0], [1], [0, 1]])]
+    >>> from fedsim.conformance import QuadraticProblem, simulate
+    >>> [round(moment.params.item(), 4) for moment in simulate(FedAWE(), QuadraticProblem(), [[0], [1], [0, 1]])]
     [1.0, 0.81, 4.06, 2.2658]
     """
 
@@ -50,9 +50,9 @@ class FedAWE(OwnModelRule):
     output: Literal["average", "mean"] = "average"
     """The run's model: the server's average over the participants, or the mean of all clients' models."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject a server optimizer or weight decay together with `output: mean`, and any drift correction."""
-        yield from super().problems()
+        yield from super().find_problems()
         for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
             if getattr(self, key):
                 yield (
@@ -63,36 +63,36 @@ class FedAWE(OwnModelRule):
                     ),
                 )
 
-    def start(self, params: Parameters, population: Population) -> LastRounds:
+    def start(self, params: Parameters, population: Population) -> ClientModelState:
         """Return the initial state, in which all clients hold the initial model."""
         return replace(
             super().start(params, population), ahead=np.zeros(len(params)) if self.output == "mean" else None
         )
 
-    def order(self, state: LastRounds, cohort: Cohort) -> Order:
+    def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
         """With `output: mean`, send the offset that turns the mean of all clients into the participants' average."""
-        return NOTHING if state.ahead is None else Order({AHEAD: state.ahead})
+        return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 
-    def server_rate(self, round: int) -> float:
+    def get_server_lr(self, round: int) -> float:
         """Return 1, because `step` applies `server_lr` itself: to the clients' updates, but not to their models."""
         return 1.0
 
-    def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sums of each client's model minus the server's, and of its update times its absence."""
         weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 
-    def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
+    def step(self, state: ClientModelState, cohort: Cohort, sums: Sums) -> tuple[ClientModelState, Vector | None]:
         """Return the step from the global model to the participants' average, or to the new mean of all clients."""
         weight = float(state.population.weights[cohort.clients].sum())
         if weight == 0.0:
-            return state.after(cohort), None
+            return state.record_participants(cohort), None
         echo = sums["echo"] / weight
         if self.clip is not None and (norm := sqrt(np.einsum("i,i->", echo, echo))) > self.clip:
             echo *= self.clip / norm
-        echo *= super().server_rate(cohort.round)
+        echo *= super().get_server_lr(cohort.round)
         to_average = sums["offset"] / weight + echo
         if state.ahead is None:
-            return state.after(cohort), to_average
+            return state.record_participants(cohort), to_average
         to_mean = weight * echo  # Averaging within S does not change the mean of all clients.
-        return replace(state.after(cohort), ahead=to_average - to_mean), to_mean
+        return replace(state.record_participants(cohort), ahead=to_average - to_mean), to_mean

@@ -27,7 +27,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.contracts import Asked, Cohort, Dot, LinearSum, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.contracts import Cohort, Dot, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.inverse import check_uniform_weights
 
 
@@ -48,7 +48,7 @@ class FedExP(Rule[tuple[()]]):
     eps: Annotated[float, Ge(0)] = 1e-3
     """Added to the squared norm of the mean update. A large value keeps the factor at 1."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
         yield from check_uniform_weights(self.weights, "fedexp")
 
@@ -56,7 +56,7 @@ class FedExP(Rule[tuple[()]]):
         """Return an empty state, because FedExP keeps nothing between rounds."""
         return ()
 
-    def ask(self, state: tuple[()], cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: tuple[()], cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sum of the updates and the sum of their squared norms."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones), "squares": Dot(ones)}

@@ -36,7 +36,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.core.local_work import LocalWork
+from fedsim.core.local_work import LocalTrainingConfig
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +85,7 @@ def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vect
         return np.ones(len(cohort)), np.ones(len(cohort))
     max_steps, work = int(population.steps.max()), population.work
     if work is not None and work.ours and work.optimizer == "sgd":
-        normalizers, effective = _compute_step_distances(work, 1 if work.constant_rate else cohort.round, max_steps)
+        normalizers, effective = _compute_step_distances(work, 1 if work.has_constant_lr else cohort.round, max_steps)
     else:
         normalizers = effective = np.arange(max_steps + 1, dtype=np.float64)
     steps = population.steps[cohort.clients]
@@ -93,9 +93,9 @@ def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vect
 
 
 @lru_cache(maxsize=32)
-def _compute_step_distances(work: LocalWork, round: int, max_steps: int) -> tuple[Vector, Vector]:
+def _compute_step_distances(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
     """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD."""
-    rates = [work.rate(round, step) for step in range(1, max_steps + 1)]
+    rates = [work.get_lr(round, step) for step in range(1, max_steps + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
 
     def distances(mu: float) -> Vector:

@@ -24,15 +24,15 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.core.contracts import Cohort, LinearSum, Sums, Vector
-from fedsim.strategies.own_models import OFFSET, LastRounds, OwnModelRule
+from fedsim.strategies.own_models import OFFSET, ClientModelRule, ClientModelState
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedPBC(OwnModelRule):
+class FedPBC(ClientModelRule):
     """FedPBC: clients keep training while they are unavailable, and only participants receive the average.
 
-    >>> from fedsim.conformance import Problem, play
-    >>> [round(moment.params.item(), 4) for moment in play(FedPBC(), Problem(), [[0], [1], [0, 1]])]
+    >>> from fedsim.conformance import QuadraticProblem, simulate
+    >>> [round(moment.params.item(), 4) for moment in simulate(FedPBC(), QuadraticProblem(), [[0], [1], [0, 1]])]
     [1.0, 0.81, 3.2797, 2.0892]
     """
 
@@ -40,12 +40,12 @@ class FedPBC(OwnModelRule):
 
     name: Literal["fedpbc"] = "fedpbc"
 
-    def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sums of each participant's own model minus the server's, and of its update."""
         weights = state.population.weights[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "update": LinearSum(weights)}
 
-    def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
+    def step(self, state: ClientModelState, cohort: Cohort, sums: Sums) -> tuple[ClientModelState, Vector | None]:
         """Return the step from the server's model to the weighted mean of the participants' models."""
         weight = float(state.population.weights[cohort.clients].sum())
-        return state.after(cohort), (sums["offset"] + sums["update"]) / weight if weight else None
+        return state.record_participants(cohort), (sums["offset"] + sums["update"]) / weight if weight else None

@@ -55,9 +55,8 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.contracts import (
-    Asked,
     ClientDots,
     Cohort,
     Diagnostics,
@@ -67,6 +66,7 @@ from fedsim.core.contracts import (
     Parameters,
     Population,
     Rule,
+    SumRequest,
     Sums,
     Vector,
 )
@@ -78,7 +78,7 @@ INITIAL_BETA, AVERAGING_RATE = 0.5, 0.2
 
 
 @dataclass(frozen=True)
-class AutoBeta:
+class AutoBetaState:
     """FedStale's running estimate of the beta that minimizes the update's variance (`beta: auto`).
 
     Attributes
@@ -93,16 +93,16 @@ class AutoBeta:
     beta: float
     exact: bool
 
-    def advance(self, product: float, square: float, largest: float) -> AutoBeta:
+    def advance(self, product: float, square: float, largest: float) -> AutoBetaState:
         """Add one round's sums to the two moving averages, and recompute beta as their ratio, at most `largest`."""
         product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
         square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
         beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
-        return AutoBeta(product, square, beta, self.exact)
+        return AutoBetaState(product, square, beta, self.exact)
 
 
 @dataclass(frozen=True)
-class StaleState:
+class FedStaleState:
     """The server's state for FedStale and FedVARP.
 
     Attributes
@@ -115,12 +115,12 @@ class StaleState:
 
     mean: Vector
     inverse: InverseProbabilities
-    auto: AutoBeta | None = None
+    auto: AutoBetaState | None = None
     betas: Vector | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedStale(Rule[StaleState]):
+class FedStale(Rule[FedStaleState]):
     """FedStale: combine fresh and stale client updates, with weight beta on the stale ones (Rodio & Neglia 2024).
 
     >>> rule = FedStale(beta=0.5)
@@ -134,30 +134,30 @@ class FedStale(Rule[StaleState]):
     ([3.0], [5.0])
     """
 
-    remembers: ClassVar[bool] = True
-    forms: ClassVar[tuple[str, ...]] = ("beta",)
+    stores_updates: ClassVar[bool] = True
+    variant_options: ClassVar[tuple[str, ...]] = ("beta",)
     memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["fedstale"] = "fedstale"
     beta: Annotated[float, Ge(0)] | Literal["auto", "per_client"] = 0.5
     """The weight of stale updates: beta h_i is subtracted from each fresh update, and beta H is added. May exceed 1."""
-    beta_max: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
+    beta_max: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """The upper limit for `beta: auto` and `beta: per_client`; null means 1. May exceed 1."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by beta H or skip the round."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject `beta_max` together with a fixed beta."""
         if self.beta_max is not None and not isinstance(self.beta, str):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
-    def needs_coins(self) -> str | None:
+    def get_option_needing_independence(self) -> str | None:
         """Return "beta" for `beta: auto`, which assumes independent participation, unless probabilities are listed."""
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
-    def unbiased(self) -> bool:
+    def is_unbiased(self) -> bool:
         """Return True unless beta is `auto`, the probabilities are listed or estimated, or empty rounds are skipped."""
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
@@ -165,27 +165,29 @@ class FedStale(Rule[StaleState]):
         """Return True if the participation process must provide the clients' probabilities."""
         return self.probabilities == "known"
 
-    def start(self, params: Parameters, population: Population) -> StaleState:
+    def start(self, params: Parameters, population: Population) -> FedStaleState:
         """Return FedStale's initial state, in which the mean of the stored updates is zero."""
         inverse_probabilities = inverse.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
-            return StaleState(
+            return FedStaleState(
                 np.zeros(0), inverse_probabilities, betas=np.full(population.num_clients, self._clip_beta(INITIAL_BETA))
             )
         auto = (
-            AutoBeta(0.0, 0.0, self._clip_beta(INITIAL_BETA), inverse_probabilities.is_exact(population))
+            AutoBetaState(
+                0.0, 0.0, self._clip_beta(INITIAL_BETA), inverse_probabilities.matches_independent_sampling(population)
+            )
             if self.beta == "auto"
             else None
         )
-        return StaleState(np.zeros(len(params)), inverse_probabilities, auto)
+        return FedStaleState(np.zeros(len(params)), inverse_probabilities, auto)
 
     def _clip_beta(self, beta: float) -> float:
         return min(beta, 1.0 if self.beta_max is None else self.beta_max)
 
-    def _get_beta(self, state: StaleState) -> float:
+    def _get_beta(self, state: FedStaleState) -> float:
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
-    def ask(self, state: StaleState, cohort: Cohort) -> dict[str, Asked]:
+    def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
         """Request the weighted sum of new minus beta times stored updates, and the sums that keep the state current."""
         weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_factors()))
         scaled = weights * factors  # a_i / p_i
@@ -197,7 +199,7 @@ class FedStale(Rule[StaleState]):
                 "products": ClientDots(ones, "delta", "h"),
                 "squares": ClientDots(ones, "h", "h"),
             }
-        requests: dict[str, Asked] = {
+        requests: dict[str, SumRequest] = {
             "update": LinearSum(scaled, -self._get_beta(state) * scaled),
             # H must sum the memories as stored, after rounding
             "innovation": LinearSum(weights, -weights, stored=True),
@@ -207,9 +209,9 @@ class FedStale(Rule[StaleState]):
             requests |= {"product": Dot(dot_weights, "delta", "h"), "square": Dot(dot_weights, "h", "h")}
         return requests
 
-    def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
+    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
         """Add beta times the mean of all stored updates to the participants' sum, and then update that mean."""
-        after = state.inverse.advance(cohort)
+        after = state.inverse.update_estimate(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
         if state.betas is not None:
@@ -222,15 +224,15 @@ class FedStale(Rule[StaleState]):
         auto = state.auto
         if auto is not None:
             auto = auto.advance(float(sums["product"][0]), float(sums["square"][0]), self._clip_beta(np.inf))
-        return StaleState(state.mean + sums["innovation"], after, auto), update
+        return FedStaleState(state.mean + sums["innovation"], after, auto), update
 
-    def memory_mean(self, state: StaleState) -> Vector | None:
+    def get_stored_update_mean(self, state: FedStaleState) -> Vector | None:
         """Return the weighted mean of all stored updates, or None with `beta: per_client`, which keeps no mean."""
         return state.mean if state.betas is None else None
 
-    def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
         """Report beta and the inverse participation probabilities, if they are estimated during the run."""
-        base = state.inverse.diagnostics(cohort)
+        base = state.inverse.build_diagnostics(cohort)
         if state.betas is not None:
             values = {**base.values, "beta": float(state.betas.mean())}
             return Diagnostics(values, {**base.vectors, "client_beta": state.betas})

@@ -76,7 +76,7 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     """
 
     asynchronous: ClassVar[bool] = True
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
     memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["fedstale_async"] = "fedstale_async"
@@ -93,7 +93,7 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     cutoff: Annotated[int, Ge(1)] = 10
     """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject `relative_threshold` unless one of the staleness weights is of kind `hinge`."""
         if self.relative_threshold and not any(
             type(weight) is Hinge for weight in (self.staleness, self.memory_staleness)

@@ -33,7 +33,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import inverse
 from fedsim.strategies.inverse import InverseProbabilities, Probabilities
@@ -43,7 +43,7 @@ TINY = 1e-8
 
 
 @dataclass(frozen=True)
-class SteerState:
+class FedSteerState:
     """FedSteer's server state, with k core clients, N clients and d parameters.
 
     Attributes
@@ -66,7 +66,7 @@ class SteerState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedSteer(Rule[SteerState]):
+class FedSteer(Rule[FedSteerState]):
     """FedSteer: project updates onto those of k core clients, and reuse the coefficients (Zhang et al. 2026).
 
     >>> rule = FedSteer(core=(0,), refit="after")
@@ -77,7 +77,7 @@ class FedSteer(Rule[SteerState]):
     """
 
     linear: ClassVar[bool] = False
-    one_model: ClassVar[str] = "the coefficients of a client refer to the core clients of its former cluster"
+    single_model_reason: ClassVar[str] = "the coefficients of a client refer to the core clients of its former cluster"
 
     name: Literal["fedsteer"] = "fedsteer"
     core: Literal["participants"] | tuple[Annotated[int, Ge(0)], ...] = "participants"
@@ -93,7 +93,7 @@ class FedSteer(Rule[SteerState]):
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject a list of core clients that is empty, has duplicates, or is combined with the selection options."""
         if not isinstance(self.core, tuple):
             return
@@ -103,7 +103,7 @@ class FedSteer(Rule[SteerState]):
             if getattr(self, key) != getattr(FedSteer, key):
                 yield key, "has no effect when `core` lists the clients; remove it"
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Reject a core client that does not exist."""
         if isinstance(self.core, tuple) and max(self.core, default=0) >= world.num_clients:
             yield "core", f"lists client {max(self.core)}, but the clients are 0 to {world.num_clients - 1}"
@@ -112,25 +112,27 @@ class FedSteer(Rule[SteerState]):
         """Return True if the participation process must provide the clients' probabilities."""
         return self.probabilities == "known"
 
-    def start(self, params: Parameters, population: Population) -> SteerState:
+    def start(self, params: Parameters, population: Population) -> FedSteerState:
         """Return FedSteer's initial state, in which the basis and all clients' coefficients are zero."""
         count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
-        for key, message in self.problems_in(World(0, count)):  # Some datasets give N only when they are loaded.
+        for key, message in self.find_problems_in(
+            EnvironmentInfo(0, count)
+        ):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
         inverse_probabilities, basis = (
             inverse.create_inverse_probabilities(self.probabilities, population),
             np.zeros((len(core), size)),
         )
-        return SteerState(
+        return FedSteerState(
             inverse_probabilities, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0]
         )
 
-    def ask(self, state: SteerState, cohort: Cohort) -> dict[str, ClientRows]:
+    def ask(self, state: FedSteerState, cohort: Cohort) -> dict[str, ClientRows]:
         """Request the individual update of each participant."""
         return {"deltas": ClientRows()}
 
-    def step(self, state: SteerState, cohort: Cohort, sums: Sums) -> tuple[SteerState, Vector]:
+    def step(self, state: FedSteerState, cohort: Cohort, sums: Sums) -> tuple[FedSteerState, Vector]:
         """Compute the model update from the basis of core updates, then update the coefficients and the basis."""
         deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
         # All products use `einsum`, because the rounding of `@` depends on the number of threads.
@@ -144,12 +146,12 @@ class FedSteer(Rule[SteerState]):
         basis, present = state.basis.copy(), np.isin(state.core, clients)
         last = np.searchsorted(clients, state.core[present], side="right") - 1  # A buffer can hold a client twice.
         basis[present] = deltas[last] / len(basis)
-        state = replace(state, inverse=state.inverse.advance(cohort), basis=basis, coefficients=refitted)
+        state = replace(state, inverse=state.inverse.update_estimate(cohort), basis=basis, coefficients=refitted)
         return self._choose_core(state, cohort, deltas) if state.selecting else state, update
 
-    def diagnostics(self, state: SteerState, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: FedSteerState, cohort: Cohort) -> Diagnostics:
         """Report the core clients, and the inverse participation probabilities if they are estimated."""
-        base, members = state.inverse.diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
+        base, members = state.inverse.build_diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
         return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 
     def _fit_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
@@ -157,23 +159,25 @@ class FedSteer(Rule[SteerState]):
         gram = np.einsum("kd,ld->kl", basis, basis) + self.ridge * np.eye(len(basis))
         return _solve_each(gram, np.einsum("id,kd->ik", deltas, basis))
 
-    def _choose_core(self, state: SteerState, cohort: Cohort, deltas: Vector) -> SteerState:
+    def _choose_core(self, state: FedSteerState, cohort: Cohort, deltas: Vector) -> FedSteerState:
         """Select the core clients again from all clients seen so far, and refit those clients' coefficients."""
         seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
         updates[np.searchsorted(seen, cohort.clients)] = deltas
         importance = state.inverse.population.weights**2 * state.inverse.get_factors()
-        chosen = pursue_matches(updates, updates, importance[seen], size, self.ridge)
+        chosen = select_by_matching_pursuit(updates, updates, importance[seen], size, self.ridge)
         core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
         core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size
         coefficients[seen] = self._fit_coefficients(basis, updates)
         if cohort.round < self.selection_rounds or len(seen) < size:
-            return SteerState(state.inverse, core, basis, coefficients, True, seen, updates)
-        return SteerState(state.inverse, core, basis, coefficients, False, core[:0], np.zeros((0, basis.shape[1])))
+            return FedSteerState(state.inverse, core, basis, coefficients, True, seen, updates)
+        return FedSteerState(state.inverse, core, basis, coefficients, False, core[:0], np.zeros((0, basis.shape[1])))
 
 
-def pursue_matches(candidates: Vector, targets: Vector, importance: Vector, count: int, ridge: float) -> Ids:
+def select_by_matching_pursuit(
+    candidates: Vector, targets: Vector, importance: Vector, count: int, ridge: float
+) -> Ids:
     """Select the candidate vectors that best explain the targets, by orthogonal matching pursuit on unit vectors.
 
     Parameters
@@ -188,7 +192,7 @@ def pursue_matches(candidates: Vector, targets: Vector, importance: Vector, coun
     -------
     The positions of the chosen candidates, in the order of their choice.
 
-    >>> pursue_matches(np.eye(3), np.array([[1.0, 0.0, 2.0]]), np.ones(1), 2, 0.1).tolist()
+    >>> select_by_matching_pursuit(np.eye(3), np.array([[1.0, 0.0, 2.0]]), np.ones(1), 2, 0.1).tolist()
     [2, 0]
     """
     candidates, targets = (

@@ -31,14 +31,14 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fedsim.core.config.spelling import accept_aliases
-from fedsim.core.contracts import Asked, Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.fedstale import FedStale, StaleState
+from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
+from fedsim.strategies.fedstale import FedStale, FedStaleState
 from fedsim.strategies.inverse import InverseProbabilities, Probabilities, check_uniform_weights
 
 
 @accept_aliases
 @dataclass(frozen=True, kw_only=True)
-class FedVARP(Rule[StaleState]):
+class FedVARP(Rule[FedStaleState]):
     """FedVARP: use stored updates in place of absent clients to reduce variance (Jhunjhunwala et al. 2022).
 
     >>> rule = FedVARP()
@@ -50,8 +50,8 @@ class FedVARP(Rule[StaleState]):
     ([5.0], [3.0])
     """
 
-    remembers: ClassVar[bool] = True
-    forms: ClassVar[tuple[str, ...]] = ("normalise",)
+    stores_updates: ClassVar[bool] = True
+    variant_options: ClassVar[tuple[str, ...]] = ("normalise",)
 
     name: Literal["fedvarp"] = "fedvarp"
     normalise: Literal["participants", "inverse_probability"] = "participants"
@@ -61,7 +61,7 @@ class FedVARP(Rule[StaleState]):
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights with `normalise: participants`, which assumes equal weights."""
         if self.normalise == "participants":
             yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
@@ -72,28 +72,28 @@ class FedVARP(Rule[StaleState]):
             return None
         return FedStale(beta=1.0, probabilities=self.probabilities, on_empty=self.on_empty)
 
-    def unbiased(self) -> bool:
+    def is_unbiased(self) -> bool:
         """Return True if updates are divided by known participation probabilities and empty rounds are not skipped."""
-        return self._as_fedstale is not None and self._as_fedstale.unbiased()
+        return self._as_fedstale is not None and self._as_fedstale.is_unbiased()
 
     def needs_probabilities(self) -> bool:
         """Return True if updates are divided by probabilities that the participation process must provide."""
         return self._as_fedstale is not None and self._as_fedstale.needs_probabilities()
 
-    def start(self, params: Parameters, population: Population) -> StaleState:
+    def start(self, params: Parameters, population: Population) -> FedStaleState:
         """Return FedVARP's initial state, in which the mean of the stored updates is zero."""
         if self._as_fedstale is not None:
             return self._as_fedstale.start(params, population)
-        return StaleState(np.zeros(len(params)), InverseProbabilities(population))
+        return FedStaleState(np.zeros(len(params)), InverseProbabilities(population))
 
-    def ask(self, state: StaleState, cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sum of new minus stored updates twice: exact for the step, and as stored for the running mean."""
         if self._as_fedstale is not None:
             return self._as_fedstale.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
-    def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
+    def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
         """Add the participants' mean of new minus stored updates to the mean of all stored updates, then update it."""
         if self._as_fedstale is not None:
             return self._as_fedstale.step(state, cohort, sums)
@@ -103,10 +103,10 @@ class FedVARP(Rule[StaleState]):
         mean = state.mean + sums["innovation"] / state.inverse.population.num_clients
         return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
 
-    def memory_mean(self, state: StaleState) -> Vector:
+    def get_stored_update_mean(self, state: FedStaleState) -> Vector:
         """Return the weighted mean of all clients' stored updates."""
         return state.mean
 
-    def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
         """Report the estimated inverse participation probabilities, if they are estimated."""
-        return state.inverse.diagnostics(cohort)
+        return state.inverse.build_diagnostics(cohort)

@@ -32,15 +32,15 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Le
 
-from fedsim.core import PeerRule, ScenarioError, World, rng
+from fedsim.core import EnvironmentInfo, PeerRule, ScenarioError, rng
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.contracts import Ids
 from fedsim.core.state import SAVED_AS
 from fedsim.graphs.graph import Graph
-from fedsim.graphs.topology import AnyTopology, Edges, Ring
+from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
 from fedsim.strategies.peers import mixing
-from fedsim.strategies.peers.asynchronous import Asynchronous, ClientClocks, PendingMessages
-from fedsim.strategies.peers.mixing import Law, MixingRows, Target
+from fedsim.strategies.peers.asynchronous import AsynchronousGossip, ClientClocks, PendingMessages
+from fedsim.strategies.peers.mixing import MixingMethod, MixingRows, VarianceTarget
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
@@ -70,7 +70,7 @@ class RoundMessages:
     """
 
     rows: MixingRows
-    kept: PendingMessages
+    delayed: PendingMessages
     attempted: int
     dropped: int
     delivered: int
@@ -84,9 +84,9 @@ class Gossip(TracksExplicitKeys, PeerRule):
     >>> rule = Gossip(preset="tian2024")
     >>> rule.correction, rule.self_weight, rule.target
     ('variance', 0.5, 'neighbours')
-    >>> world = World(seed=1, num_clients=4)
+    >>> world = EnvironmentInfo(seed=1, num_clients=4)
     >>> clients = np.arange(4)
-    >>> state, exchange = rule.exchange(rule.start(world), world, 1, clients, clients)
+    >>> state, exchange = rule.exchange_messages(rule.start(world), world, 1, clients, clients)
     >>> exchange.rows.to_dense(4)[0].tolist(), exchange.attempted
     ([0.5, 0.25, 0.0, 0.25], 8)
     """
@@ -96,13 +96,13 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """A named combination of correction, self_weight and target. Options that you set explicitly override it."""
     topology: AnyTopology = field(default_factory=Ring)
     """The communication graph."""
-    mixing: Law = "metropolis"
+    mixing: MixingMethod = "metropolis"
     """Mixing weights: Metropolis-Hastings, or 1/(neighbors + 1) for the client and for each neighbor."""
     self_weight: Annotated[float, Ge(0), Le(1)] | None = None
     """The weight of a client's own model; the neighbors share the rest equally. null uses the weights of `mixing`."""
     correction: Literal["none", "variance"] = "none"
     """Whether to restore the variance that averaging removes from each tensor."""
-    target: Target = "all"
+    target: VarianceTarget = "all"
     """The variance to restore: the weighted mean over all merged models, over the neighbors only, or the client's own.
     """
     tensors: Literal["weights", "all"] = "weights"
@@ -113,7 +113,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """The probability that an edge is down in a round, in both directions."""
     allow_disconnected: bool = False
     """Whether to accept a disconnected graph."""
-    asynchronous: Asynchronous | None = None
+    asynchronous: AsynchronousGossip | None = None
     """Training intervals, message delays, message loss and buffers; null means synchronous rounds."""
     evaluate_nodes: Annotated[int, Ge(1)] | None = None
     """Evaluate the models of only this many clients, sampled for each evaluation; null evaluates all."""
@@ -133,42 +133,44 @@ class Gossip(TracksExplicitKeys, PeerRule):
         """The option values that `preset` stands for. They apply to the keys that the user did not set."""
         return PRESETS.get(self.preset or "", {})
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a graph that does not fit the number of clients."""
-        problems = list(self.topology.problems_in(world))
+        problems = list(self.topology.find_problems_in(world))
         yield from ((f"topology.{key}".rstrip("."), message) for key, message in problems)
-        if not problems and isinstance(self.topology, Edges):
+        if not problems and isinstance(self.topology, EdgeList):
             try:
-                self.graph(world, 1)
+                self.get_graph(world, 1)
             except ScenarioError as error:
                 yield "topology", str(error).removeprefix("strategy.topology: ")
 
-    def graph(self, world: World, round: int) -> Graph:
+    def get_graph(self, world: EnvironmentInfo, round: int) -> Graph:
         """Return the communication graph of a round over all clients. Raise ScenarioError if it is disconnected."""
         try:
-            return self.topology.graph(world, round, allow_disconnected=self.allow_disconnected)
+            return self.topology.get_graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
             raise ScenarioError(f"strategy.topology: {error}, or set `allow_disconnected: true`") from error
 
-    def start(self, world: World) -> GossipState:
+    def start(self, world: EnvironmentInfo) -> GossipState:
         """Check the communication graph, and return the initial state without any messages in flight."""
-        self.graph(world, 1)
+        self.get_graph(world, 1)
         idle = ClientClocks(np.zeros(0, np.int64), np.zeros(0, np.int64))
-        clocks = idle if self.asynchronous is None else self.asynchronous.clocks(world.seed, world.num_clients)
+        clocks = idle if self.asynchronous is None else self.asynchronous.create_clocks(world.seed, world.num_clients)
         return GossipState(PendingMessages.empty(), clocks)
 
-    def turns(self, state: GossipState, world: World, round: int, present: Ids) -> tuple[GossipState, Ids]:
+    def select_training_clients(
+        self, state: GossipState, world: EnvironmentInfo, round: int, present: Ids
+    ) -> tuple[GossipState, Ids]:
         """Return the next state, and the ids of the available clients that are due to train in this round."""
         if self.asynchronous is None:
             return state, present
-        clocks, due = self.asynchronous.advance(world.seed, state.clocks, round)
+        clocks, due = self.asynchronous.advance_clocks(world.seed, state.clocks, round)
         return replace(state, clocks=clocks), np.intersect1d(due, present)
 
-    def exchange(
-        self, state: GossipState, world: World, round: int, present: Ids, trained: Ids
+    def exchange_messages(
+        self, state: GossipState, world: EnvironmentInfo, round: int, present: Ids, trained: Ids
     ) -> tuple[GossipState, RoundMessages]:
         """Send the trained clients' models to their neighbors. Return the next state, and what each client averages."""
-        graph = self.graph(world, round)
+        graph = self.get_graph(world, round)
         sending = np.isin(graph.senders, trained)
         if self.asynchronous is None:
             sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
@@ -187,7 +189,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
             merged.sent,
             merged.out_degrees,
             round,
-            law=self.mixing,
+            method=self.mixing,
             self_weight=self.self_weight,
             target=self.target,
         )
@@ -195,7 +197,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         before = np.count_nonzero(state.pending.arrival >= round)  # in flight at the start of the round
         exchange = RoundMessages(
             rows=rows,
-            kept=after.select(np.flatnonzero(after.sent == round)),
+            delayed=after.select(np.flatnonzero(after.sent == round)),
             attempted=attempted,
             dropped=attempted - len(fresh),
             delivered=int(np.count_nonzero(pending.arrival[arrived] == round)),
@@ -213,7 +215,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.
         one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
-        return rng.uniforms(rng.digest(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
+        return rng.draw_uniforms(rng.derive_key(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
     def _select_delivered(self, graph: Graph, seed: int, round: int) -> PendingMessages:
         """Create one message per edge of the graph, draw its delay, and return the messages that are not lost."""
@@ -222,7 +224,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
         lost = np.zeros(len(senders), bool)
         if self.asynchronous is not None:
             arrival = arrival + self.asynchronous.delay.draw(seed, round, senders, receivers)
-            lost = rng.uniforms(rng.digest(seed, "gossip.loss", round), senders, receivers) < self.asynchronous.loss
+            lost = (
+                rng.draw_uniforms(rng.derive_key(seed, "gossip.loss", round), senders, receivers)
+                < self.asynchronous.loss
+            )
         # Each message carries its sender's out-degree, because the graph can change before the message is merged.
         posted = PendingMessages(
             senders, receivers, np.full(len(senders), round, np.int64), arrival, graph.out_degrees[senders]

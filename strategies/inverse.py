@@ -10,7 +10,7 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import SILENT, Cohort, Diagnostics, Population, Vector
+from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Population, Vector
 from fedsim.strategies import intervals
 from fedsim.strategies.intervals import IntervalEstimatorState
 
@@ -37,28 +37,33 @@ class InverseProbabilities:
             )
         return 1.0 / self.population.probabilities
 
-    def is_exact(self, population: Population) -> bool:
+    def matches_independent_sampling(self, population: Population) -> bool:
         """Return whether clients take part independently, with exactly the probabilities that this object uses."""
         known = self.population.probabilities
-        if self.estimator is not None or not population.coins or population.probabilities is None or known is None:
+        if (
+            self.estimator is not None
+            or not population.has_independent_participation
+            or population.probabilities is None
+            or known is None
+        ):
             return False
         return np.array_equal(known, population.probabilities)
 
-    def advance(self, cohort: Cohort) -> InverseProbabilities:
+    def update_estimate(self, cohort: Cohort) -> InverseProbabilities:
         """Update the estimated probabilities with one round's participants. Empty and skipped rounds count too."""
         if self.estimator is None:
             return self
-        return InverseProbabilities(self.population, intervals.advance(self.estimator, cohort.clients, None))
+        return InverseProbabilities(self.population, intervals.update_estimator(self.estimator, cohort.clients, None))
 
-    def diagnostics(self, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, cohort: Cohort) -> Diagnostics:
         """Report the estimated inverse participation probabilities of a round, or nothing if they are known."""
-        return SILENT if self.estimator is None else intervals.build_diagnostics(self.estimator, cohort, None)
+        return NO_DIAGNOSTICS if self.estimator is None else intervals.build_diagnostics(self.estimator, cohort, None)
 
 
 def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
     """Create the provider of inverse participation probabilities that a strategy's `probabilities` option selects."""
     if probabilities == "estimated":
-        return InverseProbabilities(population, intervals.start(population.num_clients))
+        return InverseProbabilities(population, intervals.create_estimator(population.num_clients))
     if isinstance(probabilities, tuple):
         listed = np.asarray(probabilities, dtype=np.float64)
         if len(listed) != population.num_clients:

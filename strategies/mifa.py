@@ -51,7 +51,7 @@ class MIFA(Rule[MifaState]):
     ([3.0], [3.0])
     """
 
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
 
     name: Literal["mifa"] = "mifa"
     init: Literal["zero", "wait"] = "zero"
@@ -85,6 +85,6 @@ class MIFA(Rule[MifaState]):
         seen = self._mark_seen(state, cohort)
         return MifaState(mean, seen, state.population), mean if self._should_update(seen, cohort) else None
 
-    def memory_mean(self, state: MifaState) -> Vector:
+    def get_stored_update_mean(self, state: MifaState) -> Vector:
         """Return the weighted mean of all clients' stored updates."""
         return state.mean

@@ -60,8 +60,8 @@ class MimiC(Rule[MimicState]):
     ([3.0], [4.0])
     """
 
-    remembers: ClassVar[bool] = True
-    one_model: ClassVar[str] = (
+    stores_updates: ClassVar[bool] = True
+    single_model_reason: ClassVar[str] = (
         "it stores the server's update from each client's last round, which is not valid for another cluster's model"
     )
     linear: ClassVar[bool] = False
@@ -69,7 +69,7 @@ class MimiC(Rule[MimicState]):
 
     name: Literal["mimic"] = "mimic"
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject non-uniform client weights."""
         yield from check_uniform_weights(self.weights, "mimic")
 

@@ -8,16 +8,16 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedsim.core.client_hooks import OWN_MODEL, Before, Given, Rows, Trained
+from fedsim.core.client_hooks import OWN_MODEL, HookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule, Vector
-from fedsim.core.sums import UNSENT
+from fedsim.core.sums import UNSENT_PREFIX
 
-OFFSET = UNSENT + "offset"
+OFFSET = UNSENT_PREFIX + "offset"
 """The name of the vector x_i - x, a client's own model minus the server's. It shares an upload with the update."""
 
 
 @dataclass(frozen=True)
-class LastRounds:
+class ClientModelState:
     """The server's state for strategies in which clients keep their own models.
 
     Attributes
@@ -30,7 +30,7 @@ class LastRounds:
     rounds: Ids
     ahead: Vector | None = None
 
-    def after(self, cohort: Cohort) -> LastRounds:
+    def record_participants(self, cohort: Cohort) -> ClientModelState:
         """Return a copy of the state that records this round as the last round of each participant."""
         rounds = self.rounds.copy()
         rounds[cohort.clients] = cohort.round
@@ -38,7 +38,7 @@ class LastRounds:
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnModelRule(Rule[LastRounds]):
+class ClientModelRule(Rule[ClientModelState]):
     """Base class of strategies in which each client trains from its own model instead of from the server's.
 
     A client's update is its trained model minus its own starting model. After a round, the participants replace their
@@ -46,10 +46,12 @@ class OwnModelRule(Rule[LastRounds]):
     """
 
     linear: ClassVar[bool] = False
-    memories: ClassVar[tuple[str, ...]] = (OWN_MODEL,)
-    one_model: ClassVar[str] = "a client keeps the model that it last received, which belongs to its former cluster"
+    stored_vectors: ClassVar[tuple[str, ...]] = (OWN_MODEL,)
+    single_model_reason: ClassVar[str] = (
+        "a client keeps the model that it last received, which belongs to its former cluster"
+    )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject a drift correction, because corrections assume that clients start from the server's model."""
         if self.correction is not None:
             yield (
@@ -60,19 +62,19 @@ class OwnModelRule(Rule[LastRounds]):
                 ),
             )
 
-    def start(self, params: Parameters, population: Population) -> LastRounds:
+    def start(self, params: Parameters, population: Population) -> ClientModelState:
         """Return the initial state, in which no client has participated yet."""
-        return LastRounds(population, np.zeros(population.num_clients, np.int64))
+        return ClientModelState(population, np.zeros(population.num_clients, np.int64))
 
-    def receivers(self, state: LastRounds, round: int) -> Ids:
+    def select_model_receivers(self, state: ClientModelState, round: int) -> Ids:
         """Return the participants of the previous round. Before round 1, all clients receive the initial model."""
         return np.flatnonzero(state.rounds == round - 1)
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Start each client's training from its own model."""
-        return Given(start=lane.own[OWN_MODEL], relative=True)
+        return TrainingAdjustments(start=lane.stored[OWN_MODEL], delta_from_start=True)
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the trained model as the client's own, until the client receives the server's model."""
-        start = lane.own[OWN_MODEL]
+        start = lane.stored[OWN_MODEL]
         return {OWN_MODEL: start + trained.delta, OFFSET: start - lane.params}

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.contracts import Asked, ClientRows, Cohort, Dot, Rule, Sums, Vector
+from fedsim.core.contracts import ClientRows, Cohort, Dot, Rule, SumRequest, Sums, Vector
 from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
@@ -44,7 +44,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             ) from None
     checked = {"ask": _wrap_ask(plugin_ref, cls), "step": _wrap_step(plugin_ref, cls)} if issubclass(cls, Rule) else {}
     return build_plugin_config(
-        extension_point, plugin_ref, "name", cls, methods=checked, guard=[*methods, *OPTIONAL_METHODS]
+        extension_point, plugin_ref, "name", cls, methods=checked, wrapped_methods=[*methods, *OPTIONAL_METHODS]
     )
 
 
@@ -58,7 +58,7 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
         if not isinstance(result, Mapping):
             raise _build_error(plugin_ref, f"ask must return a dict of sums by name, got {type(result).__name__}")
         for name, request in result.items():
-            if not isinstance(request, Asked):
+            if not isinstance(request, SumRequest):
                 kinds = "a LinearSum, Dot, ClientRows or ClientDots"
                 raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
             if isinstance(request, ClientRows) and self.linear:
@@ -73,7 +73,7 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
                         f"of shape {np.shape(coefficients)} for {len(cohort)} clients; give one coefficient per client"
                     )
                     raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
-            if request.reads and not self.remembers:
+            if request.reads_stored_updates and not self.stores_updates:
                 text = "the clients' previous updates; set remembers = True on the class so that clients store them"
                 raise _build_error(plugin_ref, f"ask: {name!r} uses {text}")
         return result

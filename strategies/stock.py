@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from fedsim.core import Strategy
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 
 Option = bool | int | float | str
 
@@ -42,7 +42,7 @@ USUAL_NAMES = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Inner:
+class WrappedFlowerStrategy:
     """The Flower strategy inside a wrapper strategy, such as Flower's wrappers for differential privacy."""
 
     flower: str = "FedAvg"
@@ -52,10 +52,10 @@ class Inner:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stock(Strategy):
+class StockFlowerStrategy(Strategy):
     """One of Flower's built-in strategies, unchanged, with one client per node (`flower: FedAdam`, `Krum`, ...).
 
-    >>> list(Stock(flower="fed adam").problems())[0][0]
+    >>> list(StockFlowerStrategy(flower="fed adam").find_problems())[0][0]
     'flower'
     """
 
@@ -66,7 +66,7 @@ class Stock(Strategy):
     """Class name in `flwr.serverapp.strategy`, e.g. FedAdam or Krum."""
     options: Mapping[str, Option] = field(default_factory=dict)
     """Keyword arguments of that class, e.g. {eta: 0.1}."""
-    inner: Inner | None = field(default=None, metadata=LATER)
+    inner: WrappedFlowerStrategy | None = field(default=None, metadata=ADDED_LATER)
     """The strategy inside a wrapper (one of the four DifferentialPrivacy classes). The default is FedAvg."""
 
     @staticmethod
@@ -75,14 +75,14 @@ class Stock(Strategy):
         flower = USUAL_NAMES.get(re.sub(r"[-_ ]", "", name.lower()))
         return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that Flower rejects, and for `weights`, which Flower's strategies ignore."""
         if not re.fullmatch(r"[A-Z]\w*", self.flower):
             yield "flower", f"must be the name of a class in flwr.serverapp.strategy, got '{self.flower}'"
         else:
             from fedsim.strategies.flower import shipped  # import Flower only if a scenario needs it
 
-            yield from shipped.check_selection(self)
+            yield from shipped.find_strategy_problems(self)
         if self.weights != "uniform":
             yield (
                 "weights",
@@ -90,9 +90,9 @@ class Stock(Strategy):
             )
 
     @property
-    def inside(self) -> Inner:
+    def inner_or_default(self) -> WrappedFlowerStrategy:
         """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
-        return self.inner or Inner()
+        return self.inner or WrappedFlowerStrategy()
 
     @property
     def proximal_mu(self) -> float | None:

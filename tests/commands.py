@@ -76,7 +76,7 @@ def _run_job(job: Mapping[str, Any]) -> None:
 
 
 def _serve() -> None:
-    import_module("fedsim.system.garbage_collection").collect_seldom()
+    import_module("fedsim.system.garbage_collection").raise_gc_threshold()
     for name in PRELOADED:
         import_module(name)
     gc.freeze()  # Otherwise a garbage collection in a child would copy all memory pages.

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fedsim.backends.processes.fork_server import GOSSIP
-from fedsim.backends.ray.session import LOCAL
-from fedsim.study.forking import PRELOAD
-from fedsim.system.garbage_collection import collect_seldom
+from fedsim.backends.processes.fork_server import GOSSIP_MODULE
+from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
+from fedsim.study.forking import PRELOAD_MODULE
+from fedsim.system.garbage_collection import raise_gc_threshold
 from tests.costs import Costs
 from tests.fork_servers import SharedForkServer
 from tests.scheduling import Scheduling
@@ -27,7 +27,7 @@ from tests.scheduling import Scheduling
 # Collection imports the whole project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
 # subprocesses would otherwise compile it again.
 sys.dont_write_bytecode = False
-collect_seldom()
+raise_gc_threshold()
 
 # Hypothesis must not fail a test because the machine is busy.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -41,17 +41,17 @@ import os, sys
 from pathlib import Path
 import ray
 from ray._private.services import get_node_ip_address
-from fedsim.backends.ray.reaper import MARK, clear
-from fedsim.backends.ray.session import start
+from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
+from fedsim.backends.ray.session import start_local_session
 folder, here = sys.argv[1], get_node_ip_address()
-os.environ[MARK] = folder
-start(Path(folder), lambda: ray.init(
+os.environ[SESSION_VARIABLE] = folder
+start_local_session(Path(folder), lambda: ray.init(
     num_cpus=4, resources={"phones": 2, "trucks": 1}, include_dashboard=False, object_store_memory=200_000_000,
     _temp_dir=folder, _node_ip_address=here, log_to_driver=False, logging_level="ERROR"))
 print("address", ray.get_runtime_context().gcs_address, flush=True)
 sys.stdin.read()
 ray.shutdown()
-clear(folder)
+clean_up_session(folder)
 """
 
 
@@ -103,7 +103,7 @@ def cluster() -> Iterator[str]:
     """The address of a running Ray cluster of this machine."""
     folder = tempfile.mkdtemp(prefix="fs-", dir="/tmp")
     command = [sys.executable, "-c", _CLUSTER, folder]
-    environment = os.environ | LOCAL | {"RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1"}
+    environment = os.environ | LOCAL_ENVIRONMENT | {"RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1"}
     with (
         tempfile.TemporaryFile("w+") as errors,
         subprocess.Popen(
@@ -123,7 +123,7 @@ def cluster() -> Iterator[str]:
 @pytest.fixture(scope="session")
 def shared_fork_server() -> Iterator[SharedForkServer]:
     # Every optimizer of `torch.optim` imports `torch._dynamo`, which takes seconds.
-    server = SharedForkServer(GOSSIP, PRELOAD, "torch._dynamo", "tests.fork_servers")
+    server = SharedForkServer(GOSSIP_MODULE, PRELOAD_MODULE, "torch._dynamo", "tests.fork_servers")
     yield server
     server.close()
 
@@ -137,10 +137,10 @@ def quick_hosts(shared_fork_server: SharedForkServer, monkeypatch: pytest.Monkey
 @pytest.fixture
 def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run one-process sweeps in this process, and draw no figures. Both would take longer than the small runs."""
-    from fedsim.study.workers import run_all
+    from fedsim.study.workers import run_study_jobs
 
-    monkeypatch.setattr("fedsim.study.sweep.run_all", partial(run_all, here=True))
-    monkeypatch.setattr("fedsim.analysis.comparison_files.draw", lambda *_: b"")
+    monkeypatch.setattr("fedsim.study.sweep.run_study_jobs", partial(run_study_jobs, allow_in_process=True))
+    monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
     monkeypatch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
 
 

@@ -7,8 +7,8 @@ import sys
 from multiprocessing.connection import Connection
 from pkgutil import resolve_name
 
-from fedsim.backends.processes.fork_server import HOST, ForkServer
-from fedsim.variables import ONE_THREAD
+from fedsim.backends.processes.fork_server import HOST_MAIN_FUNCTION, ForkServer
+from fedsim.variables import SINGLE_THREAD_VARIABLES
 
 
 class SharedForkServer(ForkServer):
@@ -17,9 +17,9 @@ class SharedForkServer(ForkServer):
     def __exit__(self, *_: object) -> None:
         """Keep running for the next run."""
 
-    def fork(self, target: str = HOST) -> tuple[int, Connection, int]:
+    def fork(self, target: str = HOST_MAIN_FUNCTION) -> tuple[int, Connection, int]:
         pid, connection, heartbeat = super().fork(f"{__name__}:run_worker")
-        connection.send((target, os.getcwd(), os.environ | ONE_THREAD, sys.path))
+        connection.send((target, os.getcwd(), os.environ | SINGLE_THREAD_VARIABLES, sys.path))
         return pid, connection, heartbeat
 
 

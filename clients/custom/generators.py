@@ -38,7 +38,7 @@ def get_generator_states() -> tuple[Any, Any, Any, Any]:
     return random.getstate(), np.random.get_state(), torch.get_rng_state(), on_gpu  # noqa: NPY002
 
 
-def put_back(states: tuple[Any, Any, Any, Any]) -> None:
+def restore_generator_states(states: tuple[Any, Any, Any, Any]) -> None:
     """Restore the global random generators to the states that `get_generator_states` returned."""
     import torch
 
@@ -57,4 +57,4 @@ def seeded_generators(*key: int) -> Iterator[None]:
     try:
         yield
     finally:
-        put_back(before)
+        restore_generator_states(before)

@@ -12,14 +12,14 @@ import numpy.typing as npt
 
 from fedsim.clients.custom.model import VectorizedModule
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.core import ClientData, LocalWork
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core import ClientData, LocalTrainingConfig
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 
-Shared = Mapping[str, npt.NDArray[Any]]
+BroadcastVectors = Mapping[str, npt.NDArray[Any]]
 """Named vectors, each as long as the model, that the server sends to all clients together with the model."""
-LOSSES = ("loss", "train_loss", "train-loss")
+LOSS_METRIC_NAMES = ("loss", "train_loss", "train-loss")
 """If custom training code reports a metric with one of these names, it is recorded as the client's training loss."""
 
 
@@ -57,7 +57,9 @@ class CustomWorkInputs:
 class CustomWork(Protocol):
     """Custom training code that has been loaded in a worker process and is ready to train clients."""
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
+    def train(
+        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
+    ) -> CustomResult:
         """Train one client from the flat model `start`. The result depends only on the arguments and the run's seed.
 
         Raises
@@ -77,7 +79,7 @@ class PersonalizingWork(Protocol):
 class CustomWorkFactory(Protocol):
     """A picklable description of custom training code. Each worker process calls `open` to load the code."""
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> CustomWork:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> CustomWork:
         """Load the custom training code for this model and dataset. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
@@ -107,21 +109,21 @@ class CustomKernel:
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
-        carried: CustomWorkInputs | None = None,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
+        custom_inputs: CustomWorkInputs | None = None,
     ) -> LaneResult:
         """Call the user's training code for each client in turn, and return the clients' updates and new states."""
-        assert given.shift is None, "custom work computes its own gradients"
-        assert not given.pull, "custom work computes its own gradients"
-        inputs, results = carried or CustomWorkInputs({}), []
+        assert adjustments.shift is None, "custom work computes its own gradients"
+        assert not adjustments.proximal_mu, "custom work computes its own gradients"
+        inputs, results = custom_inputs or CustomWorkInputs({}), []
         for row, client in enumerate(clients.tolist()):
             # Each client gets a copy, so that it cannot see another client's changes.
             start = np.array(params if params.ndim == 1 else params[row], np.float32)
             start.setflags(write=False)
             results.append(self._work.train(client, round, start, inputs.states.get(client) or None, inputs.shared))
         losses = [
-            next((result.metrics[name] for name in LOSSES if name in result.metrics), float("nan"))
+            next((result.metrics[name] for name in LOSS_METRIC_NAMES if name in result.metrics), float("nan"))
             for result in results
         ]
         return LaneResult(

@@ -16,7 +16,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.models.modules import generators
 from fedsim.models.modules.attributes import AttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
-from fedsim.models.modules.building import list_trainable
+from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.frozen_memory import have_equal_bytes
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
@@ -37,19 +37,19 @@ class VectorizedModule:
         self,
         module: nn.Module,
         layout: Layout,
-        mode: str,
+        buffer_mode: str,
         device: torch.device,
         loss: Loss | None = None,
         *,
-        lent: bool = True,
-        base: Mapping[str, Tensor] | None = None,
+        is_exposed: bool = True,
+        shared_frozen: Mapping[str, Tensor] | None = None,
     ) -> None:
         self.module, self.layout, self.device, self.loss = module.to(device), layout, device, loss
-        self._buffer_mode, self.held = mode, ModuleBuffers(module, mode)
+        self._buffer_mode, self.module_buffers = buffer_mode, ModuleBuffers(module, buffer_mode)
         self._is_trainable = {name: value.requires_grad for name, value in module.named_parameters()}
-        self._weights = list_trainable(module)
-        self._shared_frozen, self._is_exposed = base or {}, lent
-        frozen = {name: value for name, value in module.named_parameters() if lent and not value.requires_grad}
+        self._weights = list_trainable_parameters(module)
+        self._shared_frozen, self._is_exposed = shared_frozen or {}, is_exposed
+        frozen = {name: value for name, value in module.named_parameters() if is_exposed and not value.requires_grad}
         self._frozen = [
             (value, value.detach().clone()) for name, value in frozen.items() if name not in self._shared_frozen
         ]
@@ -65,11 +65,11 @@ class VectorizedModule:
         Everything else is reset to its initial state, so that nothing a client leaves behind, such as a hook, affects
         the next client.
         """
-        self._initial_attributes.put_back()
+        self._initial_attributes.restore()
         set_training_mode(self.module, self._buffer_mode)
         for name, value in self.module.named_parameters():
             value.requires_grad_(self._is_trainable.get(name, False))  # The previous client may have frozen a layer.
-        self._weights = list_trainable(self.module)
+        self._weights = list_trainable_parameters(self.module)
         with torch.no_grad():
             for value, initial in self._frozen:
                 value.copy_(initial)
@@ -77,10 +77,10 @@ class VectorizedModule:
                 # On the CPU, writing to a shared page would make a private copy of it.
                 if not (value.is_cpu and value.is_contiguous() and have_equal_bytes(value, initial)):
                     value.copy_(initial)
-            for weight, values in zip(self._weights, self.layout.views(start).values(), strict=True):
+            for weight, values in zip(self._weights, self.layout.split_into_views(start).values(), strict=True):
                 weight.copy_(copy_to_tensor(np.asarray(values, order="C"), self.device))
                 weight.grad = None  # The previous client may have left a gradient.
-            self.held.load(copy_to_tensor(np.ascontiguousarray(start[self.layout.size :]), self.device))
+            self.module_buffers.load(copy_to_tensor(np.ascontiguousarray(start[self.layout.size :]), self.device))
 
     def write_parameters(self, params: Parameters) -> None:
         """Overwrite the module's trainable parameters from a flat vector, and leave its buffers unchanged."""
@@ -90,7 +90,7 @@ class VectorizedModule:
 
     def read_buffers(self) -> npt.NDArray[np.float32]:
         """Return the module's current buffers, such as batch normalization statistics, as one flat array."""
-        buffers: npt.NDArray[np.float32] = self.held.read().cpu().numpy()
+        buffers: npt.NDArray[np.float32] = self.module_buffers.read().cpu().numpy()
         return buffers
 
     def find_changing_buffers(self, x: Tensor) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ from fedsim.core.contracts import Ids
 from fedsim.core.state import save_arrays
 
 Arrays = dict[str, npt.NDArray[Any]]
-HEAD = 8
+HEADER_BYTES = 8
 """The size in bytes of the header that gives the length of the JSON description of a stored value's structure."""
 
 
@@ -27,10 +27,10 @@ class UnserializableStateError(TypeError):
     """A client's state contains a value that cannot be serialized."""
 
 
-def encode(value: Any) -> bytes:
+def serialize_state(value: Any) -> bytes:
     """Serialize a client's state without pickle: a JSON outline of its structure, followed by the bytes of its arrays.
 
-    >>> decode(encode({"steps": 3, "seen": [1, 2.5, None], "c": np.array([1.0, 2.0])}))
+    >>> deserialize_state(serialize_state({"steps": 3, "seen": [1, 2.5, None], "c": np.array([1.0, 2.0])}))
     {'steps': 3, 'seen': [1, 2.5, None], 'c': array([1., 2.])}
 
     Raises
@@ -40,13 +40,15 @@ def encode(value: Any) -> bytes:
     """
     parts: list[bytes] = []
     outline = json.dumps(_build_outline(value, "state", parts), separators=(",", ":")).encode()
-    return b"".join([len(outline).to_bytes(HEAD, "little"), outline, *parts])
+    return b"".join([len(outline).to_bytes(HEADER_BYTES, "little"), outline, *parts])
 
 
-def decode(data: bytes, device: str = "cpu") -> Any:
+def deserialize_state(data: bytes, device: str = "cpu") -> Any:
     """Rebuild a client's state from its serialized bytes. Tensors that were on a GPU are put on `device`."""
-    length = int.from_bytes(data[:HEAD], "little")
-    return _rebuild_from_outline(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
+    length = int.from_bytes(data[:HEADER_BYTES], "little")
+    return _rebuild_from_outline(
+        json.loads(data[HEADER_BYTES : HEADER_BYTES + length]), memoryview(data)[HEADER_BYTES + length :], device
+    )
 
 
 def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
@@ -123,7 +125,7 @@ class ClientStateStore:
         self._pending: dict[int, bytes] = {}
         self._round = 0
 
-    def open(self, round: int) -> Mapping[int, bytes]:
+    def begin_round(self, round: int) -> Mapping[int, bytes]:
         """Start a round, and return each client's state as it was before that round.
 
         Pending writes of an earlier round are committed. Those of an earlier attempt at this round are discarded.
@@ -148,7 +150,7 @@ class ClientStateStore:
             self._committed |= self._pending
         self._round, self._pending = round, {}
 
-    def read_settled(self, round: int) -> Mapping[int, bytes]:
+    def read_after_round(self, round: int) -> Mapping[int, bytes]:
         """Commit or discard the pending writes, and return the clients' states at the end of `round`."""
         self.commit_or_roll_back(round)
         return self._committed

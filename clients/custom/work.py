@@ -14,32 +14,32 @@ from torch import Tensor, nn
 
 from fedsim.clients import gpu
 from fedsim.clients.augment import RoundAugmenter
-from fedsim.clients.batches import draw
+from fedsim.clients.batches import draw_batches
 from fedsim.clients.custom.generators import seeded_generators
 from fedsim.clients.custom.guard import forbid_shared_state_changes
-from fedsim.clients.custom.kernel import CustomResult, Shared, convert_metrics
+from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
 from fedsim.clients.custom.model import VectorizedModule
-from fedsim.clients.custom.states import UnserializableStateError, decode, encode
+from fedsim.clients.custom.states import UnserializableStateError, deserialize_state, serialize_state
 from fedsim.clients.kernels import feed
-from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source
+from fedsim.clients.kernels.feed import ExampleSource, copy_to_tensor, create_example_source
 from fedsim.compression import Codec
-from fedsim.core import ClientData, LocalWork, ScenarioError, rng
-from fedsim.core.client_work import CLIENT, SHARED, ClientWork, Work
+from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError, rng
+from fedsim.core.client_work import CLIENT_ARGUMENT, SHARED_ARGUMENT, LocalTrainingResult, TrainingMethod
 from fedsim.core.contracts import Parameters
-from fedsim.core.messages import LAST_OF_ONE
+from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.client_work import find_optional_arguments
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
-from fedsim.plugins.randomness import borrowed_generators, rejecting_unseeded_generators
+from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators
 from fedsim.plugins.reference import locate_definition
 
-PURPOSE = 3
+RANDOM_KEY_TAG = 3
 """A constant in the seed of custom training code, so that its random numbers differ from those of a Flower app."""
 
 
 @dataclass(frozen=True)
-class ClassWork:
+class UserClassWorkFactory:
     """A picklable description of a user's local training class, from which each worker process creates an instance.
 
     Attributes
@@ -51,17 +51,19 @@ class ClassWork:
         training.
     """
 
-    config: ClientWork
+    config: TrainingMethod
     folder: str = "."
     codec: Codec | None = None
-    recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
+    recorded_scalars: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedWork:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedWork:
         """Create an instance of the user's training class, and wrap it so that it can train this model on this data."""
-        if self.config.restores and model.layout.buffers.size:
+        if self.config.sends_scalars and model.layout.buffers.size:
             text = "sends scalars instead of a model, so it cannot send this model's buffers"
             raise ScenarioError(f"client.work: {text}; set model.buffers: frozen")
-        return _LoadedWork(self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded)
+        return _LoadedWork(
+            self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded_scalars
+        )
 
     def describe(self) -> str:
         """Return a few words that name the user's training class in the log."""
@@ -78,15 +80,21 @@ class ClientBatches:
     """
 
     def __init__(
-        self, source: Source, work: LocalWork, seed: int, round: int, client: int, model: VectorizedModule
+        self,
+        source: ExampleSource,
+        work: LocalTrainingConfig,
+        seed: int,
+        round: int,
+        client: int,
+        model: VectorizedModule,
     ) -> None:
         ids = np.array([client], np.int64)
         self._model = model
-        self.lr = work.rate(round)
-        self.num_examples = int(source.counts[client])
+        self.lr = work.get_lr(round)
+        self.num_examples = int(source.example_counts[client])
         self._source, self._ids = source, ids
         self._augment = RoundAugmenter(work.augment, seed, round) if work.augment else None
-        self._batches = draw(work, seed, round, ids, source.counts[ids])
+        self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids])
 
     @property
     def examples(self) -> int:
@@ -102,7 +110,7 @@ class ClientBatches:
                 # y holds the curvatures, and the output is the squared distance.
                 return float((0.5 * y * output).mean())
             assert self._model.loss is not None, "a run has a loss"
-            return float(self._model.loss.mean(output, y))
+            return float(self._model.loss.compute_batch_mean(output, y))
 
     def __len__(self) -> int:
         return int(self._batches.steps[0])
@@ -116,12 +124,14 @@ class _QuadraticSource:
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
         self._data, self._device = data, device
-        self.black: Tensor | None = None
-        self.key = id(data)
-        self.counts = data.num_examples
+        self.black_pixel: Tensor | None = None
+        self.dataset_key = id(data)
+        self.example_counts = data.num_examples
         self.example_bytes = 4 * data.centers.shape[1]
 
-    def rows(self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+    def gather_examples(
+        self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]
+    ) -> tuple[Tensor, Tensor]:
         """Return the centers and curvatures of the given clients as examples (x, y)."""
         x = self._data.rows(clients, positions).x
         curvature = np.broadcast_to(self._data.curvature[clients, None].astype(np.float32), positions.shape)
@@ -136,32 +146,34 @@ class _LoadedWork:
         user_object: Any,
         model: VectorizedModule,
         data: ClientData,
-        work: LocalWork,
+        work: LocalTrainingConfig,
         seed: int,
         codec: Codec | None = None,
         recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None,
     ) -> None:
         self._codec, self._recorded = codec, recorded
         self._user_object, self._model, self._work, self._seed = user_object, model, work, seed
-        self._source: Source
+        self._source: ExampleSource
         if isinstance(data, QuadraticData):
             self._source = _QuadraticSource(data, model.device)
         else:
-            self._source = create_source(data, model.device)
+            self._source = create_example_source(data, model.device)
         self._location = locate_definition(user_object.train)
         self._optional_arguments = find_optional_arguments(user_object.train)
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
+    def train(
+        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
+    ) -> CustomResult:
         """Call the user's `train` for one client, and return its validated update, metrics and new state."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model)
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.read_buffers()
         if self._recorded is not None:
             return self._replay_recorded_scalars(client, round, batches, params)
-        client_state = None if state is None else decode(state, str(self._model.device))
-        optional: dict[str, object] = {CLIENT: client} if CLIENT in self._optional_arguments else {}
-        if SHARED in self._optional_arguments:
-            optional[SHARED] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
+        client_state = None if state is None else deserialize_state(state, str(self._model.device))
+        optional: dict[str, object] = {CLIENT_ARGUMENT: client} if CLIENT_ARGUMENT in self._optional_arguments else {}
+        if SHARED_ARGUMENT in self._optional_arguments:
+            optional[SHARED_ARGUMENT] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
         with self._guard_user_code(client, round):
             generator = self._make_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
@@ -181,7 +193,7 @@ class _LoadedWork:
             return model
         self._model.load(model)
         with self._guard_user_code(client, round):
-            returned = method(self._model.module, decode(state, str(self._model.device)))
+            returned = method(self._model.module, deserialize_state(state, str(self._model.device)))
         if returned is not None and returned is not self._model.module:
             if not isinstance(returned, nn.Module):
                 text = f"personalize must return a module or None, but returned a {type(returned).__name__}"
@@ -192,7 +204,7 @@ class _LoadedWork:
         return np.concatenate([self._model.read_parameters(self._model.module), self._model.read_buffers()])
 
     def _make_generator(self, client: int, round: int) -> np.random.Generator:
-        return rng.stream(self._seed, "client work", round, client)
+        return rng.create_generator(self._seed, "client work", round, client)
 
     @contextmanager
     def _guard_user_code(self, client: int, round: int) -> Iterator[None]:
@@ -200,8 +212,8 @@ class _LoadedWork:
         try:
             with (
                 gpu.hiding_gpus_on_cpu(self._model.device),
-                borrowed_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
-                seeded_generators(self._seed, PURPOSE, round, client),
+                restoring_global_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
+                seeded_generators(self._seed, RANDOM_KEY_TAG, round, client),
                 rejecting_unseeded_generators(),
                 forbid_shared_state_changes(self._user_object, self._location),
             ):
@@ -217,9 +229,13 @@ class _LoadedWork:
 
     def _build_batch_norm_hint(self, client: int, error: Exception) -> str:
         """Return a hint to append if the error comes from batch normalization on a last batch of one example."""
-        work, count = self._work, int(self._source.counts[client])
+        work, count = self._work, int(self._source.example_counts[client])
         has_batch_of_one = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
-        return f"; {LAST_OF_ONE}" if has_batch_of_one and "Expected more than 1 value per channel" in str(error) else ""
+        return (
+            f"; {BATCH_OF_ONE_ADVICE}"
+            if has_batch_of_one and "Expected more than 1 value per channel" in str(error)
+            else ""
+        )
 
     def _decode_scalars(self, returned: Any, client: int, round: int) -> npt.NDArray[np.float32]:
         """Validate the scalars that a client sends instead of an update, and apply the uplink compression to them."""
@@ -234,8 +250,8 @@ class _LoadedWork:
             raise PluginNonFiniteError(f"{self._location}: returned scalars that are not finite: {sent.tolist()[:8]}")
         if self._codec is None or not len(sent):
             return sent
-        decoded: npt.NDArray[np.float32] = self._codec.code(
-            sent, rng.stream(self._seed, "uplink scalars", round, client)
+        decoded: npt.NDArray[np.float32] = self._codec.compress(
+            sent, rng.create_generator(self._seed, "uplink scalars", round, client)
         )
         return decoded
 
@@ -269,13 +285,13 @@ class _LoadedWork:
 
         `params` and `buffers` hold the model from before training.
         """
-        if not isinstance(returned, Work):
+        if not isinstance(returned, LocalTrainingResult):
             raise PluginError(
                 f"{self._location}: must return fedsim.Work(delta or module, metrics, state), but returned a "
                 f"{type(returned).__name__}"
             )
         try:
-            state = None if returned.state is None else encode(returned.state)
+            state = None if returned.state is None else serialize_state(returned.state)
         except UnserializableStateError as error:
             raise PluginError(f"{self._location}: {error}") from error
         delta = (

@@ -25,11 +25,11 @@ from fedsim.core.contracts import Vector
 Models = npt.NDArray[np.float32]
 Matrix = npt.NDArray[np.float64]
 
-VANISHED = 1e-12
+VANISHED_VARIANCE_RATIO = 1e-12
 """An averaged tensor is not rescaled if it has less than this fraction of the target variance, as for w and -w."""
-SAME = 1e-12
+EQUAL_VARIANCE_TOLERANCE = 1e-12
 """Variances within this relative tolerance count as equal, so that averaging identical models changes nothing."""
-NOISE = 1e-28
+ROUNDING_VARIANCE_RATIO = 1e-28
 """A variance below this fraction of the squared mean is rounding error and counts as zero."""
 _GROUP_ENTRIES = 1 << 17
 """The number of entries merged at a time: one megabyte of float64, which fits in a core's cache."""
@@ -52,7 +52,9 @@ class TensorSlices:
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
         return TensorSlices(
-            tuple(layout.names[k] for k in chosen), tuple(slice(starts[k], starts[k + 1]) for k in chosen), layout.total
+            tuple(layout.names[k] for k in chosen),
+            tuple(slice(starts[k], starts[k + 1]) for k in chosen),
+            layout.total_size,
         )
 
     @property
@@ -83,7 +85,7 @@ def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
             means[block, k] = np.add.reduce(as_float64, axis=1) / as_float64.shape[1]
             as_float64 -= means[block, k, None]
             variances[block, k] = np.einsum("ij,ij->i", as_float64, as_float64) / as_float64.shape[1]
-    variances[variances <= NOISE * means**2] = 0.0
+    variances[variances <= ROUNDING_VARIANCE_RATIO * means**2] = 0.0
     return TensorMoments(means, variances)
 
 
@@ -103,7 +105,7 @@ class MergeInputs:
     means: Matrix
     variances: Matrix
     weights: Vector
-    targets: Vector
+    variance_weights: Vector
 
 
 @dataclass(frozen=True)
@@ -117,13 +119,13 @@ class MergeStatistics:
     vanished : whether the average had no variance left and was therefore not rescaled.
     """
 
-    before: Matrix
-    after: Matrix
+    variance_before: Matrix
+    variance_after: Matrix
     factors: Matrix
     vanished: npt.NDArray[np.bool_]
 
 
-def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, correct: bool) -> MergeStatistics:
+def merge_models(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, correct: bool) -> MergeStatistics:
     """Compute each gossip client's weighted average of models, and write it into the client's row of `out`.
 
     With `correct`, each tensor is rescaled to restore the variance lost by averaging. Otherwise, the loss is only
@@ -141,7 +143,7 @@ def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, co
             _write_weighted_average(row, as_float64, averages[index])
         block = slice(first, first + len(group))
         means = np.array([np.einsum("i,il->l", row.weights, row.means) for row in group])
-        targets = np.array([np.einsum("i,il->l", row.targets, row.variances) for row in group])
+        targets = np.array([np.einsum("i,il->l", row.variance_weights, row.variances) for row in group])
         copied = np.array([bool((row.weights == 1.0).any()) for row in group])
         for k, part in enumerate(tensors.slices):
             tensor = averages[: len(group), part]
@@ -172,10 +174,10 @@ def _restore_variance(
     """
     centered = averages - mean[:, None]
     variance = np.einsum("ij,ij->i", centered, centered) / averages.shape[1]
-    variance[variance <= NOISE * mean**2] = 0.0
-    vanished = (target > 0) & (variance <= VANISHED * target) & ~copied
+    variance[variance <= ROUNDING_VARIANCE_RATIO * mean**2] = 0.0
+    vanished = (target > 0) & (variance <= VANISHED_VARIANCE_RATIO * target) & ~copied
     # Rounding of the mean can change a variance by a small multiple of 1e-16 * mean * standard deviation.
-    same = np.abs(target - variance) <= SAME * variance + 1e-14 * np.abs(mean) * np.sqrt(variance)
+    same = np.abs(target - variance) <= EQUAL_VARIANCE_TOLERANCE * variance + 1e-14 * np.abs(mean) * np.sqrt(variance)
     is_rescaled = (target > 0) & ~vanished & ~same & ~copied
     factor = np.sqrt(np.divide(target, variance, out=np.ones(len(variance)), where=is_rescaled))
     if correct and is_rescaled.any():

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import Faults, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, UpdateDelivery
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.merge import (
     MergeInputs,
@@ -22,11 +22,11 @@ from fedsim.clients.gossip.merge import (
     TensorMoments,
     TensorSlices,
     compute_moments,
-    merge,
+    merge_models,
 )
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core.client_hooks import Given
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state import save_arrays
 from fedsim.strategies.peers.mixing import MixingRows
@@ -35,7 +35,7 @@ Models = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True)
-class PeerPlan:
+class GossipSettings:
     """The settings that worker processes need for gossip (decentralized) training.
 
     Attributes
@@ -49,10 +49,10 @@ class PeerPlan:
     num_clients: int
     num_nodes: int
     weights: Vector
-    correct: bool
-    track: bool
+    restores_variance: bool
+    reports_variance: bool
     tensors: str
-    common: bool
+    has_common_start: bool
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class ModelSum:
     total: Vector
 
 
-Published = Mapping[int, PublishedModels]
+PublishedByNode = Mapping[int, PublishedModels]
 _ModelWithMoments = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 
 
@@ -101,33 +101,33 @@ class _UndoRecord:
     variances: npt.NDArray[np.float64]
 
 
-class PeerNode:
+class GossipNode:
     """A group of gossip clients (a node), each with its own model. Client i belongs to node i mod num_nodes."""
 
     def __init__(
         self,
         index: int,
         trainer: Trainer,
-        plan: PeerPlan,
+        plan: GossipSettings,
         evaluator: Evaluator,
-        faults: Faults | None = None,
+        faults: FaultInjector | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        self.index, self.trainer, self.plan, self.evaluator = index, trainer, plan, evaluator
+        self.index, self.trainer, self.settings, self.evaluator = index, trainer, plan, evaluator
         self.faults, self.timeout_s = faults, timeout_s
         self.clients = np.arange(index, plan.num_clients, plan.num_nodes)
         self.tensors = TensorSlices.from_layout(trainer.layout, plan.tensors)
-        self._measures_variance = plan.correct or plan.track
+        self._measures_variance = plan.restores_variance or plan.reports_variance
         self._reset()
 
     def _reset(self) -> None:
         """Reset the clients' models and optimizer states to their values before round 1."""
-        if self.plan.common:
+        if self.settings.has_common_start:
             self.models: Models = np.tile(self.trainer.create_initial_model(), (len(self.clients), 1))
         else:
             self.models = np.stack([self.trainer.create_initial_model(int(client)) for client in self.clients])
-        self.kept: Models | None = None
-        self.taken = np.zeros(len(self.clients), np.int64)
+        self.optimizer_state: Models | None = None
+        self.completed_rounds = np.zeros(len(self.clients), np.int64)
         self.inbox: dict[tuple[int, int], _StoredModel] = {}
         self.moments = self._compute_moments(self.models)
         self._stale = np.zeros(len(self.clients), bool)
@@ -140,14 +140,16 @@ class PeerNode:
         return TensorMoments(zeros, zeros.copy())
 
     def _find_indices(self, clients: Ids) -> Ids:
-        return clients // self.plan.num_nodes
+        return clients // self.settings.num_nodes
 
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
         """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
         indices = self._find_indices(clients)
-        starts, kept = self.models[indices], None if self.kept is None else self.kept[indices]
+        starts, kept = self.models[indices], None if self.optimizer_state is None else self.optimizer_state[indices]
         measured = self.moments.variances[indices]
-        self._undo_record = _UndoRecord(round, indices, starts, 0.0 if kept is None else kept, self.taken, measured)
+        self._undo_record = _UndoRecord(
+            round, indices, starts, 0.0 if kept is None else kept, self.completed_rounds, measured
+        )
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
         def store_lane(lane: LaneResult) -> None:
@@ -155,14 +157,14 @@ class PeerNode:
             self.models[rows, : lane.deltas.shape[1]] += lane.deltas
             if lane.buffers is not None:
                 self.models[rows, lane.deltas.shape[1] :] = lane.buffers
-            if lane.kept is not None:
-                if self.kept is None:
-                    self.kept = np.zeros((len(self.models), lane.kept.shape[1]), np.float32)
-                self.kept[rows] = lane.kept
+            if lane.optimizer_state is not None:
+                if self.optimizer_state is None:
+                    self.optimizer_state = np.zeros((len(self.models), lane.optimizer_state.shape[1]), np.float32)
+                self.optimizer_state[rows] = lane.optimizer_state
             taken[rows] += 1
             delivered.append(lane.clients)
 
-        taken = self.taken.copy()  # Update a copy, so that a retried lane draws the same batches.
+        taken = self.completed_rounds.copy()  # Update a copy, so that a retried lane draws the same batches.
         outcome = UpdateDelivery(
             self.trainer,
             self.faults,
@@ -171,9 +173,9 @@ class PeerNode:
             round,
             kept,
             timeout_s=self.timeout_s,
-            given=self._build_adjustments if self.trainer.carries else None,
+            build_adjustments=self._build_adjustments if self.trainer.carries_batches else None,
         ).run(store_lane)
-        self.taken = taken
+        self.completed_rounds = taken
         succeeded = np.concatenate(delivered)
         rows = self._find_indices(succeeded)
         report: dict[str, Any] = {
@@ -185,16 +187,18 @@ class PeerNode:
         fresh = self._compute_moments(trained_models)
         self.moments.means[rows], self.moments.variances[rows] = fresh.means, fresh.variances
         self._stale[rows] = False
-        if self.plan.track:
+        if self.settings.reports_variance:
             report["variance_before"] = before.sum(axis=0).tolist()
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
         return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
 
-    def _build_adjustments(self, clients: Ids) -> Given:
+    def _build_adjustments(self, clients: Ids) -> TrainingAdjustments:
         """Return training adjustments that hold each client's number of completed rounds, for `carry_batches`."""
-        return Given(taken=self.taken[self._find_indices(clients)])
+        return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_indices(clients)])
 
-    def merge(self, round: int, rows: MixingRows, kept: tuple[Ids, Ids], published: Published) -> dict[str, Any]:
+    def merge(
+        self, round: int, rows: MixingRows, delayed: tuple[Ids, Ids], published: PublishedByNode
+    ) -> dict[str, Any]:
         """Replace each receiving client's model with a weighted average of its own and its neighbors' models.
 
         Return a report with the number of clients and, if they are measured, the variances of the tensors.
@@ -210,9 +214,9 @@ class PeerNode:
         inputs = [self._collect_merge_inputs(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(inputs), self.tensors.size), np.float32)
         tensors = self.tensors if self._measures_variance else TensorSlices((), (), self.tensors.size)
-        merged = merge(inputs, out, tensors, correct=self.plan.correct)
+        merged = merge_models(inputs, out, tensors, correct=self.settings.restores_variance)
         self._prune_inbox(round, rows)
-        for sender, uses in zip(*(part.tolist() for part in kept), strict=True):
+        for sender, uses in zip(*(part.tolist() for part in delayed), strict=True):
             # Copy the rows, because a view would keep all models of the sender's node in memory.
             model, means, variances = (row.copy() for row in self._find_published_model(sender, published))
             self.inbox[round, sender] = _StoredModel(model, means, variances, uses)
@@ -226,7 +230,7 @@ class PeerNode:
             self.models = self.models.copy()  # Other nodes may still be reading the published array.
             self.models[indices] = out
         if self._measures_variance:
-            self.moments.variances[indices] = merged.after
+            self.moments.variances[indices] = merged.variance_after
             self._stale[indices] = True
         return self._summarize_merge(merged) if self._measures_variance else {"merged": len(inputs)}
 
@@ -239,7 +243,7 @@ class PeerNode:
             self.moments.means[stale], self.moments.variances[stale] = fresh.means, fresh.variances
             self._stale[stale] = False
 
-    def _collect_merge_inputs(self, round: int, rows: MixingRows, k: int, published: Published) -> MergeInputs:
+    def _collect_merge_inputs(self, round: int, rows: MixingRows, k: int, published: PublishedByNode) -> MergeInputs:
         entries = slice(rows.starts[k], rows.starts[k + 1])
         received = [
             self._find_sender_model(round, int(rows.clients[k]), sender, sent, published)
@@ -249,22 +253,22 @@ class PeerNode:
         return MergeInputs(models, np.array(means), np.array(variances), rows.weights[entries], rows.targets[entries])
 
     def _find_sender_model(
-        self, round: int, client: int, sender: int, sent: int, published: Published
+        self, round: int, client: int, sender: int, sent: int, published: PublishedByNode
     ) -> _ModelWithMoments:
         """Return the model that a gossip client receives from `sender`, with the means and variances of its tensors.
 
         It is the client's own model, a model trained in this round, or a delayed model from the inbox.
         """
         if sender == client:
-            row = sender // self.plan.num_nodes
+            row = sender // self.settings.num_nodes
             return self.models[row], self.moments.means[row], self.moments.variances[row]
         if sent == round:
             return self._find_published_model(sender, published)
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
-    def _find_published_model(self, sender: int, published: Published) -> _ModelWithMoments:
-        publication = published[sender % self.plan.num_nodes]
+    def _find_published_model(self, sender: int, published: PublishedByNode) -> _ModelWithMoments:
+        publication = published[sender % self.settings.num_nodes]
         row = int(np.searchsorted(publication.clients, sender))
         return publication.models[row], publication.means[row], publication.variances[row]
 
@@ -278,8 +282,8 @@ class PeerNode:
 
     def _summarize_merge(self, merged: MergeStatistics) -> dict[str, Any]:
         return {
-            "merged": len(merged.after),
-            "variance_merged": merged.after.sum(axis=0).tolist(),
+            "merged": len(merged.variance_after),
+            "variance_merged": merged.variance_after.sum(axis=0).tolist(),
             "factor": merged.factors.sum(axis=0).tolist(),
             "factor_max": merged.factors.max(axis=0, initial=0.0).tolist(),
             "vanished": merged.vanished.sum(axis=0).tolist(),
@@ -303,7 +307,7 @@ class PeerNode:
         mean = np.zeros(self.tensors.size)
         for _, part in sorted(published.items()):
             mean += part.total
-        mean /= self.plan.num_clients
+        mean /= self.settings.num_clients
         distance = 0.0
         for model in self.models:
             difference = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
@@ -320,12 +324,12 @@ class PeerNode:
         before, self._undo_record = self._undo_record, None
         if before is None or before.round <= round:
             return
-        self.models[before.indices], self.taken = before.models, before.completed_rounds
+        self.models[before.indices], self.completed_rounds = before.models, before.completed_rounds
         self.moments.variances[before.indices], self._stale[before.indices] = before.variances, True
-        if self.kept is not None:
+        if self.optimizer_state is not None:
             self.kept[before.indices] = before.optimizer_state
 
-    def export(self, round: int) -> tuple[Ids, Models]:
+    def export_models(self, round: int) -> tuple[Ids, Models]:
         """Return the IDs of this node's gossip clients and their models after `round`, one row per client."""
         self.commit_or_roll_back(round)
         return self.clients, self.models
@@ -334,10 +338,10 @@ class PeerNode:
         """Write the clients' models, optimizer states and delayed messages after `round` into a checkpoint folder."""
         self.commit_or_roll_back(round)
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
-        if self.kept is not None:
+        if self.optimizer_state is not None:
             arrays["velocity"] = self.kept  # Existing checkpoints use this key for the optimizer state.
-        if self.trainer.carries:
-            arrays["taken"] = self.taken
+        if self.trainer.carries_batches:
+            arrays["taken"] = self.completed_rounds
         if self.inbox:
             arrays["waiting"] = np.array([(*key, item.uses) for key, item in sorted(self.inbox.items())], np.int64)
             for name in ("model", "means", "variances"):
@@ -351,8 +355,8 @@ class PeerNode:
             return
         with np.load(folder / f"node-{self.index}.npz", allow_pickle=False) as arrays:
             self.models = arrays["models"]
-            self.kept = arrays.get("velocity")
-            self.taken = arrays.get("taken", self.taken)
+            self.optimizer_state = arrays.get("velocity")
+            self.completed_rounds = arrays.get("taken", self.completed_rounds)
             # Use the saved variances. After a merge they equal the target, and recomputing them would round
             # differently.
             self.moments = TensorMoments(self._compute_moments(self.models).means, arrays["variances"])

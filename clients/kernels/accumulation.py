@@ -23,7 +23,7 @@ def compute_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
     return output.float()
 
 
-def accumulate(
+def accumulate_gradients(
     differentiate: Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Gradients]],
     loss: Loss,
     x: Tensor,
@@ -39,7 +39,7 @@ def accumulate(
     differentiate : takes inputs, targets and a weight, and returns the weighted mean loss and its gradients. A gradient
         is None if the loss does not use the parameter.
     """
-    counts = torch.stack([part.sum() for part in torch.split(loss.counted(y), size)])
+    counts = torch.stack([part.sum() for part in torch.split(loss.compute_example_weights(y), size)])
     shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)  # All targets may be masked.
     total = torch.zeros((), device=x.device)
     sums: dict[int, Tensor] = {}

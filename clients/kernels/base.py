@@ -9,10 +9,10 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 
-AT_ONCE = 1024
+MAX_EXAMPLES_PER_PASS = 1024
 """The maximum number of one client's examples in a backward pass. Larger batches are split and accumulated."""
 
 
@@ -42,7 +42,7 @@ class LaneResult:
     --------
     >>> ones = np.ones(2, np.int64)
     >>> result = LaneResult(np.array([4, 7]), np.eye(2, dtype=np.float32), np.zeros(2), steps=ones, examples=ones)
-    >>> result.at(np.array([1])).deltas.tolist()
+    >>> result.select_clients(np.array([1])).deltas.tolist()
     [[0.0, 1.0]]
     """
 
@@ -51,14 +51,14 @@ class LaneResult:
     losses: npt.NDArray[np.float64]
     steps: npt.NDArray[np.int64]
     examples: npt.NDArray[np.int64]
-    kept: npt.NDArray[np.float32] | None = None
+    optimizer_state: npt.NDArray[np.float32] | None = None
     buffers: npt.NDArray[np.float32] | None = None
     states: tuple[bytes | None, ...] | None = None
     metrics: tuple[Mapping[str, float], ...] | None = None
     scalars: tuple[npt.NDArray[np.float32], ...] | None = None
-    personal: npt.NDArray[np.float32] | None = None
+    personal_state: npt.NDArray[np.float32] | None = None
 
-    def at(self, indices: npt.NDArray[np.int64] | slice) -> LaneResult:
+    def select_clients(self, indices: npt.NDArray[np.int64] | slice) -> LaneResult:
         """Return the training results of only some clients. An index array gives copies, and a slice gives views."""
 
         def select(values: Any) -> Any:
@@ -77,10 +77,10 @@ class Kernel(Protocol):
     Examples
     --------
     >>> from fedsim.clients.kernels.quadratic import QuadraticKernel
-    >>> from fedsim.core import LocalWork
+    >>> from fedsim.core import LocalTrainingConfig
     >>> from fedsim.data import Quadratic
     >>> data = Quadratic(centers=((2.0,), (4.0,))).load(seed=0)
-    >>> kernel: Kernel = QuadraticKernel(data, LocalWork(local_steps=1, lr=0.5), seed=0)
+    >>> kernel: Kernel = QuadraticKernel(data, LocalTrainingConfig(local_steps=1, lr=0.5), seed=0)
     >>> kernel.train(np.zeros(1, np.float32), np.array([0, 1]), round=1).deltas.tolist()
     [[1.0], [2.0]]
     """
@@ -94,8 +94,8 @@ class Kernel(Protocol):
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients for one round, independently of each other.
 

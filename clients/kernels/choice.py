@@ -12,24 +12,24 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from fedsim.clients.kernels.base import AT_ONCE
-from fedsim.clients.kernels.conv_chain import Chain, find_chain
-from fedsim.clients.kernels.convolution import Tuning, find_tuning
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
+from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_speedups
 from fedsim.clients.kernels.module_check import ModuleCheckResult
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.models import Model
 from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.building import list_trainable
-from fedsim.optimizers import chosen
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.optimizers import create_optimizer
 from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 """The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
-TRANSIENT_FACTOR = 8
+TRANSIENT_MEMORY_FACTOR = 8
 """On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
-LONGEST = 4096
+MAX_LANE_SIZE = 4096
 """The maximum number of clients that train together under `lane: auto`. Larger groups are not faster."""
 
 
@@ -48,28 +48,28 @@ class KernelChoice:
     """
 
     kernel: str
-    lane: int
+    lane_size: int
     reason: str
-    backward: bool = False
-    chain: Chain | None = None
-    tuning: Tuning | None = None
+    uses_backward: bool = False
+    chain: LayerChain | None = None
+    tuning: ConvolutionSpeedups | None = None
 
     @property
     def is_sequential(self) -> bool:
         """Whether clients train one at a time. Only then does training update the module's buffers."""
-        return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane == 1)
+        return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
 
 
 def choose_kernel(
     config: Model,
-    work: LocalWork,
+    work: LocalTrainingConfig,
     module: nn.Module,
     input_shape: tuple[int, ...],
     device: str,
     loss: Loss,
     *,
     tokens: bool = False,
-    found: ModuleCheckResult | None = None,
+    module_check: ModuleCheckResult | None = None,
 ) -> KernelChoice:
     """Choose the implementation of local training (the kernel), and how many clients it trains at once.
 
@@ -89,42 +89,42 @@ def choose_kernel(
     """
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
-    size = sum(parameter.numel() for parameter in list_trainable(module))
-    if config.trained_by == "quadratic":
-        fitting = count_fitting(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
+    size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
+    if config.training_kernel_name == "quadratic":
+        fitting = count_fitting_items(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
-    if work.memory_option is not None:
-        return KernelChoice("sequential", 1, f"client.{work.memory_option} is set")
-    if found is not None and found.kernel == "sequential":
-        return KernelChoice("sequential", 1, found.reason)
-    name, note = config.trained_by if found is None else found.kernel, ""
-    if name == "stack" and not loss.stacked:
+    if work.memory_saving_option is not None:
+        return KernelChoice("sequential", 1, f"client.{work.memory_saving_option} is set")
+    if module_check is not None and module_check.kernel == "sequential":
+        return KernelChoice("sequential", 1, module_check.reason)
+    name, note = config.training_kernel_name if module_check is None else module_check.kernel, ""
+    if name == "stack" and not loss.has_analytic_gradient:
         name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
-    if device_type == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
+    if device_type == "cpu" and (config.is_convolutional or (config.is_custom_module and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
     activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
     client_bytes = 2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_bytes(work, size, activations)
-    if config.brought and not work.began_in_old_release:
+    if config.is_custom_module and not work.began_in_old_release:
         forward_bytes = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
         client_bytes = max(
             client_bytes,
-            forward_bytes // TRANSIENT_FACTOR
+            forward_bytes // TRANSIENT_MEMORY_FACTOR
             if device_type == "cpu"
             else _estimate_peak_bytes(work, size, 0) + forward_bytes,
         )
     return KernelChoice(
         name,
-        count_fitting(budget, client_bytes),
+        count_fitting_items(budget, client_bytes),
         f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
 
 
-def tune(
-    choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
+def choose_convolution_kernel(
+    choice: KernelChoice, work: LocalTrainingConfig, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
 ) -> KernelChoice:
     """Switch to a faster implementation of local training if the model is a convolutional network on a CPU.
 
@@ -132,28 +132,37 @@ def tune(
     and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies. Otherwise, `choice` is
     returned. The module must take floating-point inputs.
     """
-    if work.lane == 1 or work.memory_option is not None or work.untuned_convolutions:
+    if work.lane == 1 or work.memory_saving_option is not None or work.untuned_convolutions:
         return choice
-    chain, reason = find_chain(module, input_shape), "a chain of convolutions and dense layers"
-    if chain is not None and chain.is_batchable and type(loss) is CrossEntropy and work.batch_size <= AT_ONCE:
-        size = sum(parameter.numel() for parameter in list_trainable(module))
+    chain, reason = trace_layer_chain(module, input_shape), "a chain of convolutions and dense layers"
+    if (
+        chain is not None
+        and chain.is_batchable
+        and type(loss) is CrossEntropy
+        and work.batch_size <= MAX_EXAMPLES_PER_PASS
+    ):
+        size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
         client_bytes = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
-        lane = count_fitting(work.lane_bytes or LANE_BYTES["cpu"], client_bytes) if work.lane == "auto" else work.lane
+        lane = (
+            count_fitting_items(work.lane_bytes or LANE_BYTES["cpu"], client_bytes)
+            if work.lane == "auto"
+            else work.lane
+        )
         return KernelChoice("convolution", lane, reason, chain=chain)
     if choice.kernel != "sequential":
         return choice
     if chain is not None:
         return KernelChoice("convolution", 1, reason, chain=chain)
-    tuning = find_tuning(module, input_shape)
+    tuning = find_speedups(module, input_shape)
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 
-def _estimate_peak_bytes(work: LocalWork, size: int, activations: int) -> int:
+def _estimate_peak_bytes(work: LocalTrainingConfig, size: int, activations: int) -> int:
     """Estimate the peak GPU memory for training one client, from the parameter count and a batch's activation bytes."""
     # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
     vectors = 4
     # Each state vector of the optimizer exists twice: in the kernel and in the result.
-    vectors += 2 * chosen(work).slots
+    vectors += 2 * create_optimizer(work).num_state_vectors
     # The backward pass allocates gradients of the activations while the saved ones are still alive.
     return 4 * size * vectors + 2 * activations
 
@@ -163,9 +172,9 @@ def has_convolutions(module: nn.Module) -> bool:
     return any(isinstance(part, _ConvNd) for part in module.modules())
 
 
-def count_fitting(budget: int, each: int) -> int:
+def count_fitting_items(budget: int, item_bytes: int) -> int:
     """Return how many items of `item_bytes` bytes fit into `budget` bytes, limited to the range 1 to 4096."""
-    return max(1, min(LONGEST, budget // each))
+    return max(1, min(MAX_LANE_SIZE, budget // item_bytes))
 
 
 def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:

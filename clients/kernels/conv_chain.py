@@ -17,16 +17,16 @@ from torch.overrides import TorchFunctionMode
 
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.conv_layers import (
-    BATCHABLE,
-    Backward,
-    Bias,
+    BATCHABLE_LAYERS,
+    AutogradLayer,
+    BackwardFunction,
     Convolution,
+    ConvolutionBias,
     Dense,
     Dropout,
-    Function,
     Layer,
-    Pass,
-    Pool,
+    PassState,
+    Pool2x2,
     PooledConvolution,
     Relu,
     Reshape,
@@ -37,10 +37,10 @@ from fedsim.clients.kernels.conv_layers import (
     is_unsafe_in_channels_last,
 )
 from fedsim.models.modules import calling, generators
-from fedsim.models.modules.building import list_trainable
+from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.pooling import store_channels_last
 from fedsim.models.modules.tracing import trace
-from fedsim.models.modules.trial import restoring_module
+from fedsim.models.modules.trial import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 
 _TRIAL_SEED = 1
@@ -102,37 +102,37 @@ class _RejectTensorsMode(TorchFunctionMode):
 
 
 @dataclass(frozen=True)
-class Chain:
+class LayerChain:
     """A convolutional network as a plain sequence of layers with hand-written backward passes.
 
     The backward pass ends at `layers[first_trainable]`, the first layer that has a parameter.
     """
 
     layers: tuple[Layer, ...]
-    first: int
+    first_trainable: int
 
     @property
-    def draws(self) -> bool:
+    def has_dropout(self) -> bool:
         """Whether the network has a dropout layer, and therefore draws random numbers."""
         return any(isinstance(layer, Dropout) for layer in self.layers)
 
     @property
     def is_batchable(self) -> bool:
         """Whether all layers support training several clients in one batched operation."""
-        return all(isinstance(layer, BATCHABLE) for layer in self.layers)
+        return all(isinstance(layer, BATCHABLE_LAYERS) for layer in self.layers)
 
-    def forward(self, x: Tensor, state: Pass) -> tuple[Tensor, list[Backward]]:
+    def forward(self, x: Tensor, state: PassState) -> tuple[Tensor, list[BackwardFunction]]:
         """Run all layers on the batch `x`. Return the output and the layers' backward functions, to call in reverse."""
         passes = []
         for depth, layer in enumerate(self.layers):
             x, backward = layer(x, state)
-            if state.training and depth >= self.first:
+            if state.training and depth >= self.first_trainable:
                 passes.append(backward)
         return x, passes
 
 
-def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
-    """Express a module as a plain sequence of supported layers (a `Chain`), or return None if that is impossible.
+def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerChain | None:
+    """Express a module as a plain sequence of supported layers (a `LayerChain`), or return None if that is impossible.
 
     The chain matches the module in its current mode, train or eval.
 
@@ -142,9 +142,9 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
     if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module) or is_unsafe_in_channels_last(module):
         return None
-    with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
+    with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
         generators.seed_from_key(_TRIAL_SEED)
-        for weight in list_trainable(module):
+        for weight in list_trainable_parameters(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
             return _build_chain(module, torch.rand((_TRIAL_EXAMPLES, *input_shape)))
@@ -154,7 +154,7 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
             return None
 
 
-def _build_chain(module: nn.Module, x: Tensor) -> Chain:
+def _build_chain(module: nn.Module, x: Tensor) -> LayerChain:
     """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
     generators.seed_from_key(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
@@ -165,9 +165,11 @@ def _build_chain(module: nn.Module, x: Tensor) -> Chain:
     if generators.has_drawn_since_seeding(_TRIAL_SEED):  # The graph holds the outcome of a draw as a constant.
         raise _NoChainError
     reader.run(x.clone())
-    chain = _reorder_layers(reader.layers, reader.images, list_trainable(module))
+    chain = _reorder_layers(reader.layers, reader.images, list_trainable_parameters(module))
     generators.seed_from_key(_TRIAL_SEED)
-    output, _ = chain.forward(x, Pass([weight.detach() for weight in list_trainable(module)], training=False))
+    output, _ = chain.forward(
+        x, PassState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
+    )
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
     if not close or not torch.equal(rng_state, torch.get_rng_state()):
         raise _NoChainError
@@ -193,7 +195,7 @@ class _GraphReader(fx.Interpreter):
         super().__init__(module, garbage_collect_values=False, graph=graph)
         self.layers: list[Layer] = []
         self.images: dict[int, tuple[int, ...]] = {}
-        self._unused = {id(weight): index for index, weight in enumerate(list_trainable(module))}
+        self._unused = {id(weight): index for index, weight in enumerate(list_trainable_parameters(module))}
         self._last: fx.Node | None = None
 
     def run_node(self, n: fx.Node) -> Any:
@@ -239,7 +241,7 @@ class _GraphReader(fx.Interpreter):
             self.images[weight] = tuple(x.shape[1:])
             yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
             if part.bias is not None:
-                yield Bias(self._claim_parameter(part.bias))
+                yield ConvolutionBias(self._claim_parameter(part.bias))
         elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
             options = _read_options(node, part, p=0.5, training=True)
             if options["training"]:
@@ -247,13 +249,13 @@ class _GraphReader(fx.Interpreter):
         elif kind in _RELU:
             yield Relu()
         elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _is_2x2_pooling(node, part, mean=kind in _MEAN_POOL):
-            yield Pool(mean=kind in _MEAN_POOL)
+            yield Pool2x2(mean=kind in _MEAN_POOL)
         elif kind in _INCREASING | _ELEMENTWISE:
-            yield Function(part or _bind_arguments(node), elementwise=True, increasing=kind in _INCREASING)
+            yield AutogradLayer(part or _bind_arguments(node), elementwise=True, increasing=kind in _INCREASING)
         elif kind in _MAX_POOL | _MEAN_POOL | _ADAPTIVE_POOL or (
             kind in _SOFTMAX and _is_softmax_per_example(node, part, x)
         ):
-            yield Function(part or _bind_arguments(node))
+            yield AutogradLayer(part or _bind_arguments(node))
         elif kind not in _NO_OPS:
             raise _NoChainError
 
@@ -297,7 +299,7 @@ def _bind_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
     return lambda x: function(x, *arguments, **keywords)
 
 
-def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> Chain:
+def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> LayerChain:
     """Reorder the layers so that max pooling comes early, and choose each convolution's fastest implementation.
 
     The choice depends only on shapes.
@@ -306,28 +308,28 @@ def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], wei
         raise _NoChainError
     for depth in range(len(layers)):
         # Pooling first leaves a quarter of the entries to the layers that it passes.
-        while layers[depth] == Pool() and depth and _commutes_with_max_pool(layers[depth - 1]):
+        while layers[depth] == Pool2x2() and depth and _commutes_with_max_pool(layers[depth - 1]):
             layers[depth - 1], layers[depth] = layers[depth], layers[depth - 1]
             depth -= 1
     first, start = next((depth, item) for depth, item in enumerate(layers) if isinstance(item, Dense | Convolution))
-    layers[first] = replace(start, first=True)
+    layers[first] = replace(start, is_first=True)
     for depth in reversed(range(len(layers))):
         if isinstance(layer := layers[depth], Convolution) and layer.is_simple:
             layers[depth:] = _choose_implementation(
                 layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
             )
-    return Chain(tuple(layers), first)
+    return LayerChain(tuple(layers), first)
 
 
 def _commutes_with_max_pool(layer: Layer) -> bool:
     """Return whether applying a layer before max pooling equals applying it afterward."""
     if isinstance(layer, Dropout):
         return layer.channels
-    return isinstance(layer, Bias | Relu) or (isinstance(layer, Function) and layer.increasing)
+    return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.increasing)
 
 
 def _is_elementwise(layer: Layer) -> bool:
-    return isinstance(layer, Bias | Relu) or (isinstance(layer, Function) and layer.elementwise)
+    return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.elementwise)
 
 
 def _choose_implementation(
@@ -339,12 +341,12 @@ def _choose_implementation(
     ) and winograd.has_even_sides(image):
         return [WinogradConvolution(layer.weight), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise(other)), None)
-    if between is None or not isinstance(pool := rest[between], Pool):
+    if between is None or not isinstance(pool := rest[between], Pool2x2):
         return [layer, *rest]
     filters, channels, height, width = weight.shape
     # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
-    if min(height, width) >= 5 and channels * filters <= (12 if layer.first else 200):
+    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first else 200):
         windows = WindowConvolution(layer, image, weight.shape)
         return [windows, *rest[:between], WindowPool(pool.mean), *rest[between + 1 :]]
     if between == 0 and not pool.mean:

@@ -23,7 +23,7 @@ from torch.overrides import TorchFunctionMode
 from fedsim.clients.kernels import winograd
 
 aten = torch.ops.aten
-Backward = Callable[[Tensor], Tensor]
+BackwardFunction = Callable[[Tensor], Tensor]
 Pair = tuple[int, int]
 
 _SIMD_WIDTH = 8
@@ -31,7 +31,7 @@ _SIMD_WIDTH = 8
 
 
 @dataclass
-class Pass:
+class PassState:
     """The weights, gradients and options that the hand-written layers share in one forward and backward pass.
 
     Attributes
@@ -45,15 +45,15 @@ class Pass:
 
     weights: Sequence[Tensor]
     training: bool = True
-    rate: float | None = None
-    lane: tuple[int, ...] = ()
+    sgd_rate: float | None = None
+    lane_shape: tuple[int, ...] = ()
     gradients: dict[int, Tensor] = field(default_factory=dict)
 
 
 class Layer(Protocol):
     """A network layer with a hand-written backward pass."""
 
-    def __call__(self, x: Tensor, state: Pass, /) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState, /) -> tuple[Tensor, BackwardFunction]:
         """Return the layer's output for the batch `x`, and a function that runs its backward pass."""
 
 
@@ -66,18 +66,18 @@ class Dense:
 
     weight: int
     bias: int | None
-    first: bool = False
+    is_first: bool = False
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Return the linear layer's output and its backward function."""
         weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
-            input_gradient = error if self.first else error @ weight  # This must precede the change of the weights.
-            if state.rate is None:
+            input_gradient = error if self.is_first else error @ weight  # This must precede the change of the weights.
+            if state.sgd_rate is None:
                 state.gradients[self.weight] = error.mT @ x
             else:
-                (weight.baddbmm_ if state.lane else weight.addmm_)(error.mT, x, alpha=-state.rate)
+                (weight.baddbmm_ if state.lane_shape else weight.addmm_)(error.mT, x, alpha=-state.sgd_rate)
             if self.bias is not None:
                 state.gradients[self.bias] = error.sum(-2)
             return input_gradient
@@ -87,17 +87,17 @@ class Dense:
 
 
 @dataclass(frozen=True)
-class Bias:
+class ConvolutionBias:
     """Adds a convolution's bias to images in place. It is a separate layer so that it can run after the pooling."""
 
     weight: int
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Add the bias, and return the output and the backward function."""
-        bias = state.weights[self.weight].view(*state.lane, 1, -1, 1, 1)
+        bias = state.weights[self.weight].view(*state.lane_shape, 1, -1, 1, 1)
 
         def backward(error: Tensor) -> Tensor:
-            state.gradients[self.weight] = error.sum_to_size(bias.shape).reshape(*state.lane, -1)
+            state.gradients[self.weight] = error.sum_to_size(bias.shape).reshape(*state.lane_shape, -1)
             return error
 
         return x.add_(bias), backward
@@ -107,7 +107,7 @@ class Bias:
 class Relu:
     """The ReLU activation, max(x, 0)."""
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Apply ReLU, and return the output and the backward function."""
         y = x.relu()
         return y, lambda error: aten.threshold_backward.default(error, y, 0)
@@ -120,7 +120,7 @@ class Dropout:
     p: float
     channels: bool = False
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Apply dropout, and return the output and the backward function."""
         # PyTorch fills a mask in the order of its memory, so the mask must not inherit the order of `x`.
         mask = functional.dropout(torch.ones((*x.shape[:2], 1, 1) if self.channels else x.shape), self.p)
@@ -133,14 +133,16 @@ class Reshape:
 
     shape: tuple[int, ...]
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Reshape the examples, and return the output and the backward function."""
         # The copy restores the memory order of `x`, in which the earlier layers are fastest.
-        return x.reshape(*state.lane, -1, *self.shape), lambda error: torch.empty_like(x).copy_(error.reshape(x.shape))
+        return x.reshape(*state.lane_shape, -1, *self.shape), lambda error: torch.empty_like(x).copy_(
+            error.reshape(x.shape)
+        )
 
 
 @dataclass(frozen=True)
-class Function:
+class AutogradLayer:
     """Wraps any operation without parameters as a layer, and uses autograd for its backward pass.
 
     `elementwise` says that the operation treats each entry separately, and `increasing` that it is also monotonic.
@@ -150,7 +152,7 @@ class Function:
     elementwise: bool = False
     increasing: bool = False
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Apply the function, and return the output and the backward function."""
         if not state.training:
             return self.apply(x.clone() if self.elementwise else x), lambda error: error
@@ -159,21 +161,21 @@ class Function:
             if self.elementwise:
                 y = self.apply(leaf.clone())  # An activation may work in place.
             else:
-                y = torch.unflatten(self.apply(leaf.flatten(0, len(state.lane))), 0, (*state.lane, -1))
+                y = torch.unflatten(self.apply(leaf.flatten(0, len(state.lane_shape))), 0, (*state.lane_shape, -1))
         return y.detach(), lambda error: torch.autograd.grad(y, leaf, error)[0]
 
 
 @dataclass(frozen=True)
-class Pool:
+class Pool2x2:
     """A 2x2 pooling layer: max pooling by default, or average pooling if `mean` is set."""
 
     mean: bool = False
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Pool the images, and return the output and the backward function."""
-        x = channels_last(x)
+        x = to_channels_last(x)
         if self.mean:
-            return Function(lambda x: functional.avg_pool2d(x, 2))(x, state)
+            return AutogradLayer(lambda x: functional.avg_pool2d(x, 2))(x, state)
         y, indices = _pool(x)
         return y, lambda error: _unpool(error, x, indices)
 
@@ -191,19 +193,21 @@ class Convolution:
     padding: Pair
     dilation: Pair
     groups: int
-    first: bool = False
+    is_first: bool = False
 
     @property
     def is_simple(self) -> bool:
         """Whether the convolution has no stride, no dilation and no groups."""
         return (self.stride, self.dilation, self.groups) == ((1, 1), (1, 1), 1)
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Convolve the images, and return the output and the backward function."""
-        x, weight = channels_last(x), channels_last(state.weights[self.weight])
+        x, weight = to_channels_last(x), to_channels_last(state.weights[self.weight])
 
         def backward(error: Tensor) -> Tensor:
-            input_gradient, state.gradients[self.weight] = self.differentiate(error, x, weight, (not self.first, True))
+            input_gradient, state.gradients[self.weight] = self.compute_gradients(
+                error, x, weight, (not self.is_first, True)
+            )
             return input_gradient
 
         return self.convolve(x, weight), backward
@@ -212,7 +216,7 @@ class Convolution:
         """Return the convolution of the images `x` with `weight`, using this layer's stride, padding and dilation."""
         return functional.conv2d(x, weight, None, self.stride, self.padding, self.dilation, self.groups)
 
-    def differentiate(
+    def compute_gradients(
         self, error: Tensor, x: Tensor, weight: Tensor, wanted: tuple[bool, bool]
     ) -> tuple[Tensor, Tensor]:
         """Return the gradients of a convolution's input and weight. `wanted` says which of the two to compute."""
@@ -227,12 +231,12 @@ class WinogradConvolution:
 
     weight: int
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Convolve the images, and return the output and the backward function."""
-        x, weight = channels_last(x), state.weights[self.weight]
+        x, weight = to_channels_last(x), state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
-            input_gradient, state.gradients[self.weight] = winograd.differentiate(error, x, weight)
+            input_gradient, state.gradients[self.weight] = winograd.compute_gradients(error, x, weight)
             return input_gradient
 
         return winograd.convolve(x, weight), backward
@@ -249,20 +253,20 @@ class PooledConvolution:
     convolution: Convolution
     sparse: bool
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Convolve and pool the images, and return the output and the backward function."""
         layer = self.convolution
-        x, weight = channels_last(x), state.weights[layer.weight]
+        x, weight = to_channels_last(x), state.weights[layer.weight]
         filters = weight.shape[0]
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
-        weight = channels_last(_pad_axis(weight, 0, -filters % _SIMD_WIDTH))
+        weight = to_channels_last(_pad_axis(weight, 0, -filters % _SIMD_WIDTH))
         unpooled = layer.convolve(x, weight)
         y, indices = _pool(unpooled)
 
         def backward(error: Tensor) -> Tensor:
             error = _pad_axis(error, 1, -filters % _SIMD_WIDTH)
-            wanted = not layer.first, not self.sparse
-            input_gradient, gradient = layer.differentiate(_unpool(error, unpooled, indices), x, weight, wanted)
+            wanted = not layer.is_first, not self.sparse
+            input_gradient, gradient = layer.compute_gradients(_unpool(error, unpooled, indices), x, weight, wanted)
             if self.sparse:
                 gradient = self._compute_sparse_gradient(error, indices, x, weight.shape)
             state.gradients[layer.weight] = gradient[:filters]
@@ -325,9 +329,9 @@ class WindowConvolution:
         self._sources = torch.full((prod(self._matrix),), prod(filters))
         self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Return the four convolution outputs of each 2x2 pooling window, and the backward function."""
-        index, lane, examples = self._convolution.weight, state.lane, x.shape[-4]
+        index, lane, examples = self._convolution.weight, state.lane_shape, x.shape[-4]
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
         pixels[..., 0, :], pixels[..., 1:, :] = 0.0, x.flatten(-3).mT
@@ -338,7 +342,7 @@ class WindowConvolution:
             error = error.movedim((0, -4), (-5, -1)).reshape(*lane, rows, -1)
             copies = (error @ patches.mT).flatten(-2).index_select(-1, self._copies)
             state.gradients[index] = copies.view(*lane, 4, -1).sum(-2).view(weight.shape)
-            if self._convolution.first:
+            if self._convolution.is_first:
                 return error
             spread = (matrix.mT @ error).view(prod(lane), -1, examples)
             summed = torch.stack(
@@ -355,12 +359,15 @@ class WindowPool:
 
     mean: bool = False
 
-    def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
+    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
         """Pool each window's four outputs, and return the result and the backward function."""
-        (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane)
+        (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane_shape)
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples
-        x, strides = _restride(x, (size, *[4 * size] * len(state.lane), *inner)), (*[size] * len(state.lane), *inner)
+        x, strides = (
+            _restride(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
+            (*[size] * len(state.lane_shape), *inner),
+        )
         if self.mean or not state.training:
             rows = x.as_strided((clients, 4, size), (4 * size, size, 1))
             y = (rows.mean(1) if self.mean else rows.amax(1)).as_strided(x.shape[1:], strides)
@@ -376,7 +383,7 @@ class WindowPool:
         return y.as_strided(x.shape[1:], strides), backward
 
 
-BATCHABLE = (Dense, Bias, Relu, Reshape, Function, WindowConvolution, WindowPool)
+BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, WindowConvolution, WindowPool)
 """The types of layers that can train several clients in one batched operation."""
 
 
@@ -390,7 +397,7 @@ def _pad_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
     return functional.pad(x, (0, 0) * (3 - axis) + (0, zeros)) if zeros else x
 
 
-def channels_last(x: Tensor) -> Tensor:
+def to_channels_last(x: Tensor) -> Tensor:
     """Return a batch of images in the channels-last memory format, with matching strides even for a single channel."""
     return x.to(memory_format=torch.channels_last)
 
@@ -412,13 +419,13 @@ def _is_unsafe_convolution(weight: Tensor, stride: int | Sequence[int], dilation
     return overruns or any(min(pair) > 1 for pair in zip(strides, as_pair(dilation), strict=True))
 
 
-class UnsafeCallDetector(TorchFunctionMode):
+class UnsafeConvolutionDetector(TorchFunctionMode):
     """Detects convolution calls inside a `with` block that could crash oneDNN in the channels-last memory format.
 
     Unlike `is_unsafe_in_channels_last`, which inspects layers, this also sees direct calls of `F.conv2d`.
     """
 
-    found = False
+    has_unsafe_call = False
 
     def __torch_function__(
         self,
@@ -432,7 +439,7 @@ class UnsafeCallDetector(TorchFunctionMode):
             last = ("dilation",) if func is torch.conv2d else ("output_padding", "groups", "dilation")
             arguments = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
             arguments |= kwargs or {}
-            self.found |= _is_unsafe_convolution(
+            self.has_unsafe_call |= _is_unsafe_convolution(
                 arguments["weight"], arguments.get("stride", 1), arguments.get("dilation", 1)
             )
         return func(*args, **(kwargs or {}))
@@ -452,5 +459,5 @@ def _pool(x: Tensor) -> tuple[Tensor, Tensor]:
 def _unpool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
     """Run the backward pass of 2x2 max pooling: route each gradient to the position of its maximum in `x`."""
     geometry = (2, 2), (2, 2), (0, 0), (1, 1), False
-    spread: Tensor = aten.max_pool2d_with_indices_backward.default(channels_last(error), x, *geometry, indices)
+    spread: Tensor = aten.max_pool2d_with_indices_backward.default(to_channels_last(error), x, *geometry, indices)
     return spread

@@ -19,27 +19,27 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels import winograd
-from fedsim.clients.kernels.base import AT_ONCE
-from fedsim.clients.kernels.conv_chain import Chain, find_chain
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
 from fedsim.clients.kernels.conv_layers import (
-    Backward,
-    Pass,
-    UnsafeCallDetector,
+    BackwardFunction,
+    PassState,
+    UnsafeConvolutionDetector,
     aten,
-    channels_last,
     is_unsafe_in_channels_last,
+    to_channels_last,
 )
-from fedsim.clients.kernels.feed import Step
+from fedsim.clients.kernels.feed import StepBatch
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked import StackedParameters
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.models.modules import generators
-from fedsim.models.modules.building import list_trainable
-from fedsim.models.modules.trial import restoring_module
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.trial import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
-EVALUATED_AT_ONCE = 64
+EVALUATION_PASS_SIZE = 64
 """The number of images that a convolutional network evaluates at once, so that the activations stay in the cache."""
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
 _MEAN, _IGNORED = 1, -100
@@ -53,14 +53,14 @@ class ConvolutionStepper:
 
     name = "convolution"
 
-    def __init__(self, chain: Chain) -> None:
+    def __init__(self, chain: LayerChain) -> None:
         self._chain, self._loss = chain, CrossEntropy()
 
-    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         state = _begin_step(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
-        losses, error = self._loss.errors(logits, _NO_BIAS, batch.y, batch.scale)
+        losses, error = self._loss.compute_loss_and_gradient(logits, _NO_BIAS, batch.y, batch.example_weights)
         _run_backward(passes, error)
         _finish_step(state, stacked, update)
         return losses
@@ -68,24 +68,28 @@ class ConvolutionStepper:
 
 def _begin_step(
     weights: Sequence[Tensor], stacked: StackedParameters, update: StepSettings, lane: tuple[int, ...] = ()
-) -> Pass:
+) -> PassState:
     """Create the state for one step's forward and backward pass. With plain SGD, linear layers update in place."""
-    return Pass(weights, rate=update.rate if update.plain and not stacked.shift else None, lane=lane)
+    return PassState(
+        weights, sgd_rate=update.rate if update.is_plain_sgd and not stacked.shift else None, lane_shape=lane
+    )
 
 
-def _run_backward(passes: list[Backward], error: Tensor) -> None:
+def _run_backward(passes: list[BackwardFunction], error: Tensor) -> None:
     while passes:  # Each pass that is done frees its activations.
         error = passes.pop()(error)
 
 
-def _finish_step(state: Pass, stacked: StackedParameters, update: StepSettings) -> None:
+def _finish_step(state: PassState, stacked: StackedParameters, update: StepSettings) -> None:
     """Update the model's weights with the gradients that the hand-written backward pass has stored."""
-    if state.rate is None:
+    if state.sgd_rate is None:
         gradients = [state.gradients[index] for index in range(len(state.weights))]
-        stacked.apply(update, gradients if state.lane else [gradient.unsqueeze(0) for gradient in gradients])
+        stacked.apply_gradients(
+            update, gradients if state.lane_shape else [gradient.unsqueeze(0) for gradient in gradients]
+        )
         return
     for index, gradient in state.gradients.items():
-        state.weights[index].add_(gradient, alpha=-state.rate)
+        state.weights[index].add_(gradient, alpha=-state.sgd_rate)
 
 
 class ConvolutionKernel(SequentialKernel):
@@ -96,15 +100,15 @@ class ConvolutionKernel(SequentialKernel):
 
     name = "convolution"
 
-    def __init__(self, chain: Chain, *arguments: Any, **options: Any) -> None:
+    def __init__(self, chain: LayerChain, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._chain = chain
-        self._is_random = self._loss.brought or chain.draws
+        self._is_random = self._loss.is_custom or chain.has_dropout
 
     def _step(
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
-        if x.shape[0] > AT_ONCE:  # The gradients of the parts must be stored and summed.
+        if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
             return super()._step(stacked, update, x, y, key)
         if self._is_random:
             generators.seed_from_key(key)
@@ -117,12 +121,12 @@ class ConvolutionKernel(SequentialKernel):
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        state = Pass([weight.detach() for weight in self._weights])
+        state = PassState([weight.detach() for weight in self._weights])
         with torch.no_grad():
             loss = self._run_forward_and_backward(x, y, state, _ONE if share is None else share)
         return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
 
-    def _run_forward_and_backward(self, x: Tensor, y: Tensor, state: Pass, share: Tensor = _ONE) -> Tensor:
+    def _run_forward_and_backward(self, x: Tensor, y: Tensor, state: PassState, share: Tensor = _ONE) -> Tensor:
         """Run the forward and backward pass on a batch, and return its mean loss. Gradients are scaled by `share`."""
         output, passes = self._chain.forward(x, state)
         if type(self._loss) is CrossEntropy:  # These are autograd's operations, without the cost of its engine.
@@ -133,14 +137,14 @@ class ConvolutionKernel(SequentialKernel):
         else:
             with torch.inference_mode(mode=False):
                 leaf = output.clone(memory_format=torch.contiguous_format).requires_grad_()
-                loss = self._loss.mean(leaf.clone(), y)  # A custom loss may modify its input.
+                loss = self._loss.compute_batch_mean(leaf.clone(), y)  # A custom loss may modify its input.
                 (error,) = torch.autograd.grad(loss * share, leaf)
         _run_backward(passes, error)
         return loss.detach().float()  # type: ignore[no-any-return]
 
 
 @dataclass(frozen=True)
-class Tuning:
+class ConvolutionSpeedups:
     """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm."""
 
     channels_last: bool
@@ -150,11 +154,11 @@ class Tuning:
         """Describe the enabled speedups for the log. The result is empty if there are none."""
         return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
 
-    def prepare(self, x: Tensor) -> Tensor:
+    def convert_memory_format(self, x: Tensor) -> Tensor:
         """Convert a batch of images to the channels-last memory format, if that speedup is enabled."""
-        return channels_last(x) if self.channels_last else x
+        return to_channels_last(x) if self.channels_last else x
 
-    def activate(self) -> AbstractContextManager[object]:
+    def winograd_context(self) -> AbstractContextManager[object]:
         """Return a context manager in which wide convolutions use Winograd's algorithm, if that speedup is enabled."""
         return winograd.WinogradMode() if self.winograd else nullcontext()
 
@@ -164,24 +168,24 @@ class TunedSequentialKernel(SequentialKernel):
 
     name = "tuned_sequential"
 
-    def __init__(self, tuning: Tuning, *arguments: Any, **options: Any) -> None:
+    def __init__(self, tuning: ConvolutionSpeedups, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._tuning = tuning
 
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        with self._tuning.activate():
-            return super()._compute_gradients(self._tuning.prepare(x), y, share)
+        with self._tuning.winograd_context():
+            return super()._compute_gradients(self._tuning.convert_memory_format(x), y, share)
 
 
-def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
+def find_speedups(module: nn.Module, input_shape: tuple[int, ...]) -> ConvolutionSpeedups:
     """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
     safe = gains and not is_unsafe_in_channels_last(module) and _accepts_channels_last(module, input_shape)
-    return Tuning(safe, winograd.has_suitable_layer(module))
+    return ConvolutionSpeedups(safe, winograd.has_winograd_layer(module))
 
 
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
@@ -191,40 +195,44 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
     """
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
-        with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
+        with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
             generators.seed_from_key(_TRIAL_SEED)
             output: Tensor = module(prepare(torch.rand((4, *input_shape))))
             return output
 
     try:
-        with UnsafeCallDetector() as detector:
+        with UnsafeConvolutionDetector() as detector:
             expected = compute_output(torch.clone)
-        return not detector.found and bool((compute_output(channels_last) - expected).norm() <= 1e-3 * expected.norm())
+        return not detector.found and bool(
+            (compute_output(to_channels_last) - expected).norm() <= 1e-3 * expected.norm()
+        )
     except Exception as error:
         if is_allocation_error(error):
             raise
         return False
 
 
-def choose_forward(module: nn.Module, kernel: str, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
+def choose_forward_function(module: nn.Module, kernel: str, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
     """Return the function that computes a module's output during evaluation, with the same speedups as in training.
 
     `kernel` is the name of the implementation of local training. Without speedups, the result is the module itself.
     """
-    chain = find_chain(module, input_shape) if kernel == ConvolutionKernel.name else None
-    if chain is not None and not chain.draws:  # Dropout that stays on in eval mode draws a mask for the whole batch.
+    chain = trace_layer_chain(module, input_shape) if kernel == ConvolutionKernel.name else None
+    if (
+        chain is not None and not chain.has_dropout
+    ):  # Dropout that stays on in eval mode draws a mask for the whole batch.
 
         def run_chain(x: Tensor) -> Tensor:
-            state = Pass([weight.detach() for weight in list_trainable(module)], training=False)
-            return torch.cat([chain.forward(part, state)[0] for part in torch.split(x, EVALUATED_AT_ONCE)])
+            state = PassState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
+            return torch.cat([chain.forward(part, state)[0] for part in torch.split(x, EVALUATION_PASS_SIZE)])
 
         return run_chain
     if kernel == TunedSequentialKernel.name:
-        tuning = find_tuning(module, input_shape)
+        tuning = find_speedups(module, input_shape)
 
         def run_tuned(x: Tensor) -> Tensor:
-            with tuning.activate():
-                output: Tensor = module(tuning.prepare(x))
+            with tuning.winograd_context():
+                output: Tensor = module(tuning.convert_memory_format(x))
             return output.contiguous()
 
         return run_tuned

@@ -20,13 +20,13 @@ from torch import Tensor
 
 from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches
-from fedsim.clients.device import gpu_tensor, upload
+from fedsim.clients.device import get_gpu_tensor, upload_to_gpu
 from fedsim.clients.kernels.prefetch import prefetch_batches
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
 from fedsim.data.lazy import ALIGNMENT, LazyData
-from fedsim.data.seeded_rows import SeededRows
+from fedsim.data.seeded_rows import SeededClientData
 
 _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
 
@@ -37,10 +37,10 @@ def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
     array from a message may have any address. The array may already be on the GPU (`DeviceArray`).
     """
-    if (tensor := gpu_tensor(array)) is not None:
+    if (tensor := get_gpu_tensor(array)) is not None:
         return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
     if device.type != "cpu":
-        return upload(array, device)
+        return upload_to_gpu(array, device)
     if array.flags.carray:
         return torch.from_numpy(array).clone()
     host = torch.empty(array.shape, dtype=_DTYPES[array.dtype])
@@ -50,7 +50,7 @@ def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
 
 def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Return an array as a tensor that must not be modified. It is copied only if it is not on the device yet."""
-    if (tensor := gpu_tensor(array)) is not None:
+    if (tensor := get_gpu_tensor(array)) is not None:
         return tensor.to(device)
     if device.type != "cpu":
         return copy_to_tensor(array, device)
@@ -76,11 +76,11 @@ class ReusableMatrix:
         return self._rows[:count]
 
 
-class Source(Protocol):
+class ExampleSource(Protocol):
     """Provides the clients' examples as tensors on the device. Each call returns newly allocated tensors."""
 
     @property
-    def counts(self) -> npt.NDArray[np.int64]:
+    def example_counts(self) -> npt.NDArray[np.int64]:
         """The number of training examples of each client."""
 
     @property
@@ -88,25 +88,25 @@ class Source(Protocol):
         """The size in bytes of one example's features as float32."""
 
     @property
-    def black(self) -> Tensor | None:
+    def black_pixel(self) -> Tensor | None:
         """The value of a black pixel in each channel after normalization, or None if images are not normalized."""
 
     @property
-    def key(self) -> Any:
+    def dataset_key(self) -> Any:
         """A hashable value that identifies the dataset. Sources that read the same data have the same key."""
 
-    def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the features and targets of some clients' examples, each with the leading axes (clients, examples).
 
         `positions` has one row per client, with indices into that client's examples.
         """
 
 
-_DEVICE_DATASETS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDictionary()
+_DEVICE_DATASETS: WeakValueDictionary[tuple[int, torch.device], ExampleSource] = WeakValueDictionary()
 """The device copies of datasets, by dataset and device. All trainers and runs of a process share them."""
 
 
-def create_source(data: ClientData, device: torch.device) -> Source:
+def create_example_source(data: ClientData, device: torch.device) -> ExampleSource:
     """Return an object that supplies a dataset's examples as tensors on `device`.
 
     An in-memory dataset is copied to the device once. Any other dataset is read batch by batch.
@@ -130,16 +130,16 @@ class GatheringSource:
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
-        self.seeded = data if isinstance(data, SeededRows | LazyData) else None
+        self.seeded_data = data if isinstance(data, SeededClientData | LazyData) else None
         """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
-        self.black: Tensor | None = None
+        self.black_pixel: Tensor | None = None
         if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
-            self.black = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
-        self.key = id(data)
-        self.counts = data.num_examples
+            self.black_pixel = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
+        self.dataset_key = id(data)
+        self.example_counts = data.num_examples
         self.example_bytes = 4 * prod(data.input_shape)
 
-    def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Read the examples (x, y) at `positions`, which has one row per client, and copy them to the device."""
         return self.to_tensors(self._data.rows(clients, positions))
 
@@ -160,16 +160,16 @@ class DeviceResidentSource:
         self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
         self._x, self._y = as_readonly_tensor(data.x, device), as_readonly_tensor(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
-        self._statistics, self.black = None, None
+        self._statistics, self.black_pixel = None, None
         if data.mean is not None and data.std is not None:
             self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
-            self.black = -self._statistics[0] / self._statistics[1]
-        self.key = id(data)
+            self.black_pixel = -self._statistics[0] / self._statistics[1]
+        self.dataset_key = id(data)
         self._device = device
-        self.counts = data.num_examples
+        self.example_counts = data.num_examples
         self.example_bytes = 4 * prod(data.input_shape)
 
-    def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the examples (x, y) at `positions`, which has one row per client, from the dataset on the device."""
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
         indices = np.minimum(positions + starts[:, None], last[:, None])
@@ -191,7 +191,7 @@ _GATHER_BYTES = 1 << 22
 
 
 @dataclass(frozen=True)
-class Step:
+class StepBatch:
     """The mini-batches of one local step, for all clients of a batched group that are still training.
 
     Attributes
@@ -204,45 +204,43 @@ class Step:
 
     x: Tensor
     y: Tensor
-    scale: Tensor
+    example_weights: Tensor
 
 
 def iterate_lane_steps(
-    source: Source, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
-) -> Iterator[Step]:
+    source: ExampleSource, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
+) -> Iterator[StepBatch]:
     """Yield the mini-batches of each local step for clients that train together.
 
     The clients must be sorted by their number of steps, in descending order.
     """
     # If all clients have the same batch sizes, the table of sizes has a single row.
-    batch_sizes, clients_per_row = batches.cuts, len(clients) if batches.cuts.alike else 1
+    batch_sizes, clients_per_row = batches.batch_sizes, len(clients) if batches.batch_sizes.is_uniform else 1
     padded_size = batches.positions.shape[2]
-    parts = _split_steps(source, len(batch_sizes.active), len(clients) * padded_size)
-    training = [slice(0, batch_sizes.active[part.start] * clients_per_row) for part in parts]
+    parts = _split_steps(source, len(batch_sizes.active_counts), len(clients) * padded_size)
+    training = [slice(0, batch_sizes.active_counts[part.start] * clients_per_row) for part in parts]
     blocks = [_BatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
     for part, (x, y) in zip(parts, _load_blocks(source, blocks, batches, augment), strict=True):
-        first, active = part.start, batch_sizes.active[part]
+        first, active = part.start, batch_sizes.active_counts[part]
         scale = copy_to_tensor(batch_sizes.example_weights[: active[0], part], device)
         for k, count in enumerate(active):
-            rows, width = count * clients_per_row, batch_sizes.widths[first + k]
+            rows, width = count * clients_per_row, batch_sizes.max_sizes[first + k]
             columns = slice(
                 k * padded_size, k * padded_size + width
             )  # x is (A, K * B, ...); these are the columns of step k.
-            yield Step(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
+            yield StepBatch(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
 
 
 def iterate_client_batches(
-    source: Source, client: Ids, batches: Batches, place: int, augment: RoundAugmenter | None = None
+    source: ExampleSource, client: Ids, batches: Batches, row: int, augment: RoundAugmenter | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the mini-batches (x, y) of one client. `row` is the client's row in `batches`, and `client` holds its ID.
 
     Each batch is a new allocation, so that its memory alignment does not depend on the previous clients.
     """
-    sizes = batches.cuts.get_client_sizes(place)
+    sizes = batches.batch_sizes.get_client_sizes(row)
     padded_size = batches.positions.shape[2]
-    blocks = [
-        _BatchBlock(client, slice(place, place + 1), part) for part in _split_steps(source, len(sizes), padded_size)
-    ]
+    blocks = [_BatchBlock(client, slice(row, row + 1), part) for part in _split_steps(source, len(sizes), padded_size)]
     for block, (x, y) in zip(blocks, _load_blocks(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * padded_size, k * padded_size + size)
@@ -251,9 +249,9 @@ def iterate_client_batches(
             yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
-def has_random_examples(source: Source) -> bool:
+def has_random_examples(source: ExampleSource) -> bool:
     """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
-    return isinstance(source, GatheringSource) and source.seeded is not None
+    return isinstance(source, GatheringSource) and source.seeded_data is not None
 
 
 class _BatchBlock(NamedTuple):
@@ -264,22 +262,22 @@ class _BatchBlock(NamedTuple):
     steps: slice
 
 
-def _is_lazy(source: Source) -> bool:
-    return isinstance(source, GatheringSource) and isinstance(source.seeded, LazyData)
+def _is_lazy(source: ExampleSource) -> bool:
+    return isinstance(source, GatheringSource) and isinstance(source.seeded_data, LazyData)
 
 
-def _split_steps(source: Source, steps: int, examples: int) -> list[slice]:
+def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
     """Divide a round's local steps into ranges whose batches are loaded in one call. Lazy data load step by step."""
     chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 
 def _load_blocks(
-    source: Source, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
+    source: ExampleSource, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Load and augment the examples of each block of clients and steps, as tensors (clients, examples, ...)."""
-    if isinstance(source, GatheringSource) and source.seeded is not None:
-        loaded = map(source.to_tensors, _read_seeded_examples(source.seeded, blocks, batches))
+    if isinstance(source, GatheringSource) and source.seeded_data is not None:
+        loaded = map(source.to_tensors, _read_seeded_examples(source.seeded_data, blocks, batches))
     else:
         loaded = map(partial(_gather_rows, source, batches), blocks)
     for (clients, rows, part), (x, y) in zip(blocks, loaded, strict=True):
@@ -288,19 +286,21 @@ def _load_blocks(
         else:
             positions = batches.positions[rows, part]
             images = x.view(*positions.shape, *x.shape[2:])
-            yield augment.apply(images, clients, part.start, positions, source.black).view(x.shape), y
+            yield augment.apply(images, clients, part.start, positions, source.black_pixel).view(x.shape), y
 
 
-def _gather_rows(source: Source, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
-    return source.rows(block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1))
+def _gather_rows(source: ExampleSource, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
+    return source.gather_examples(
+        block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1)
+    )
 
 
 def _read_seeded_examples(
-    data: SeededRows | LazyData, blocks: list[_BatchBlock], batches: Batches
+    data: SeededClientData | LazyData, blocks: list[_BatchBlock], batches: Batches
 ) -> Iterator[Examples]:
     def read(number: int) -> Examples:
         clients, rows, part = blocks[number]
-        sizes = batches.cuts.select_clients(np.arange(rows.start, rows.stop))[:, part]
+        sizes = batches.batch_sizes.select_clients(np.arange(rows.start, rows.stop))[:, part]
         return data.batches(clients, batches.positions[rows, part], sizes, batches.round, part.start)
 
     if isinstance(data, LazyData):

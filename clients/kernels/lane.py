@@ -13,28 +13,34 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.augment import RoundAugmenter
-from fedsim.clients.batches import Batches, draw
+from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.device import Array, as_array, as_tensor
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.feed import ReusableMatrix, Source, as_readonly_tensor, copy_to_tensor, create_source
+from fedsim.clients.kernels.feed import (
+    ExampleSource,
+    ReusableMatrix,
+    as_readonly_tensor,
+    copy_to_tensor,
+    create_example_source,
+)
 from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
 from fedsim.clients.kernels.step_hook import HookedStep
 from fedsim.clients.kernels.update import StepSettings
-from fedsim.core import ClientData, Layout, LocalWork
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core import ClientData, Layout, LocalTrainingConfig
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.optimizers.pacing import AdaptiveRates
+from fedsim.optimizers.pacing import AdaptiveLrScheduler
 
 
-class Stepper(Protocol):
+class BatchedStepper(Protocol):
     """Takes one local training step for several clients whose parameters are stacked along a leading axis."""
 
     @property
     def name(self) -> str:
         """The name of this implementation of local training, as shown in logs and summaries."""
 
-    def step(self, stacked: StackedParameters, batch: feed.Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: feed.StepBatch, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
 
 
@@ -46,15 +52,21 @@ class LaneKernel:
     """
 
     def __init__(
-        self, stepper: Stepper, layout: Layout, data: ClientData, work: LocalWork, seed: int, device: torch.device
+        self,
+        stepper: BatchedStepper,
+        layout: Layout,
+        data: ClientData,
+        work: LocalTrainingConfig,
+        seed: int,
+        device: torch.device,
     ) -> None:
         self.name = stepper.name
         self.stepper, self.layout = stepper, layout
-        self.source, self.work, self.seed, self.device = create_source(data, device), work, seed, device
+        self.source, self.work, self.seed, self.device = create_example_source(data, device), work, seed, device
         self._weights = [ReusableMatrix(size, device) for size in layout.sizes]
-        self.update = StepSettings.from_config(work)
-        self._optimizer = self.update.optimizer
-        self._num_slots = self._optimizer.slots
+        self.step_settings = StepSettings.from_config(work)
+        self._optimizer = self.step_settings.optimizer
+        self._num_slots = self._optimizer.num_state_vectors
         self._slots = [[ReusableMatrix(size, device) for _ in range(self._num_slots)] for size in layout.sizes]
         self._deltas = ReusableMatrix(layout.size, device)
 
@@ -63,16 +75,18 @@ class LaneKernel:
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients together for one round, and return their updates."""
-        rounds = given.get_draw_rounds(round)
-        batches = draw(self.work, self.seed, rounds, clients, self.source.counts[clients], given.taken)
-        return self.train_on_batches(self.source, batches, params, clients, round, kept, given)
+        rounds = adjustments.get_draw_rounds(round)
+        batches = draw_batches(
+            self.work, self.seed, rounds, clients, self.source.example_counts[clients], adjustments.completed_rounds
+        )
+        return self.train_on_batches(self.source, batches, params, clients, round, optimizer_state, adjustments)
 
     @cached_property
-    def draws(self) -> LocalWork:
+    def sampling_settings(self) -> LocalTrainingConfig:
         """The local training settings that determine the mini-batches.
 
         Runs that agree in these can share their batches.
@@ -81,38 +95,44 @@ class LaneKernel:
 
     def train_on_batches(
         self,
-        source: Source,
+        source: ExampleSource,
         batches: Batches,
         params: Parameters | Tensor,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
-        stepper: Stepper | None = None,
-        into: npt.NDArray[np.float32] | None = None,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
+        stepper: BatchedStepper | None = None,
+        out: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
         """Train a group of clients together on mini-batches that are already drawn, and return their updates.
 
         `clients` holds the IDs under which `source` provides their examples. If `out` is given, the updates are written
         into it. It must be on the training device, and it may be `params` itself.
         """
-        steps, order = batches.steps, batches.longest_first
-        update, step = self.update.for_round(round, given), (stepper or self.stepper).step
-        if given.on_step is not None:
-            step = HookedStep(step, given.on_step, np.arange(len(clients)) if order is None else order).step
+        steps, order = batches.steps, batches.order_by_steps
+        update, step = self.step_settings.for_round(round, adjustments), (stepper or self.stepper).step
+        if adjustments.on_step is not None:
+            step = HookedStep(step, adjustments.on_step, np.arange(len(clients)) if order is None else order).step
         with torch.inference_mode():
             shift = (
-                () if given.shift is None else self._split_into_tensors(self._sort_rows_unaligned(given.shift, order))
+                ()
+                if adjustments.shift is None
+                else self._split_into_tensors(self._sort_rows_unaligned(adjustments.shift, order))
             )
-            stacked = self._load_parameters(params, kept, len(clients), order, shift)
-            if given.pace is not None:
-                stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
+            stacked = self._load_parameters(params, optimizer_state, len(clients), order, shift)
+            if adjustments.adaptive_lr is not None:
+                stacked = replace(
+                    stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
+                )
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
             for number, batch in enumerate(self._iterate_steps(source, clients, batches, order, batches.round), 1):
                 count = len(batch.x)
-                active = stacked if count == len(clients) else stacked.take_first(count)  # Finished clients are last.
+                active = (
+                    stacked if count == len(clients) else stacked.select_first_clients(count)
+                )  # Finished clients are last.
                 losses[:count].add_(step(active, batch, update.for_step(number)))
-            rows = self._deltas.get_rows(len(clients)) if into is None else as_tensor(into)
+            rows = self._deltas.get_rows(len(clients)) if out is None else as_tensor(out)
             deltas, slots = self._extract_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
@@ -121,12 +141,14 @@ class LaneKernel:
             losses=losses.cpu().numpy()[original_order] / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=None if slots is None else join_optimizer_state(self._optimizer, slots[original_order], steps, kept),
+            optimizer_state=None
+            if slots is None
+            else join_optimizer_state(self._optimizer, slots[original_order], steps, optimizer_state),
         )
 
     def _iterate_steps(
-        self, source: Source, clients: Ids, batches: Batches, order: Ids | None, round: int
-    ) -> Iterator[feed.Step]:
+        self, source: ExampleSource, clients: Ids, batches: Batches, order: Ids | None, round: int
+    ) -> Iterator[feed.StepBatch]:
         augment = RoundAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
         if order is None:
             return feed.iterate_lane_steps(source, clients, batches, self.device, augment)

@@ -20,9 +20,9 @@ from fedsim.core import ScenarioError
 from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, find_running_norm_layers
-from fedsim.models.modules.building import list_trainable
-from fedsim.models.modules.calling import cuts_padding
-from fedsim.models.modules.chain import is_chain
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.calling import has_dynamic_padding
+from fedsim.models.modules.chain import is_plain_mlp
 from fedsim.models.modules.output_check import (
     check_output,
     describe_model,
@@ -31,7 +31,7 @@ from fedsim.models.modules.output_check import (
     reject_stateful_loss,
 )
 from fedsim.models.modules.sharing import find_shared_memory
-from fedsim.models.modules.trial import perturb_weights, restoring_module
+from fedsim.models.modules.trial import perturb_weights, restoring_module_tensors
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.object_state import find_changed_names
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators
@@ -57,8 +57,8 @@ class ModuleCheckResult:
 
     kernel: str
     reason: str = ""
-    resting: tuple[nn.Module, ...] = ()
-    unused: frozenset[int] = frozenset()
+    running_stats_layers: tuple[nn.Module, ...] = ()
+    unused_parameters: frozenset[int] = frozenset()
 
 
 def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> ModuleCheckResult:
@@ -74,7 +74,7 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
     buffers = ModuleBuffers(module, config.buffer_mode)
     before, model_name, frozen_hashes = buffers.read(), describe_model(config, module), hash_frozen_tensors(module)
     unbatchable = _find_batching_obstacle(module)
-    with generators.restoring_generators(x.device), restoring_module(module):
+    with generators.restoring_generators(x.device), restoring_module_tensors(module):
         generators.seed_from_key(_TRIAL_SEED, x.device)
         versions = _read_parameter_versions(module)
         output = _compute_checked_output(model_name, module, x, y, loss, outputs)
@@ -112,15 +112,15 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
             return ModuleCheckResult("sequential", f"its forward pass modifies {edited[0]}")
         if unbatchable:
             return ModuleCheckResult("sequential", unbatchable)
-        perturb_weights(list_trainable(module))
+        perturb_weights(list_trainable_parameters(module))
         return (
             ModuleCheckResult("stack")
-            if loss.stacked and is_chain(module, x)
+            if loss.has_analytic_gradient and is_plain_mlp(module, x)
             else _check_vmap_gradients(module, x, y, loss)
         )
 
 
-def summarize(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Return the type of an error and the start of its message, in one line."""
     return " ".join(f"{type(error).__name__}: {error}".split("\n")[0].split())[:160]
 
@@ -131,7 +131,7 @@ def _find_batching_obstacle(module: nn.Module) -> str | None:
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
-    if cuts_padding(module):
+    if has_dynamic_padding(module):
         return "the model removes the padding from each batch"
     return None
 
@@ -148,10 +148,10 @@ def _reject_hidden_state(model_name: str, module: nn.Module, x: Tensor, y: Tenso
 
     Other worker processes would not see such state. A cache that is filled only once is allowed.
     """
-    module_state, loss_state = hash_attributes(module), loss.remembered()
+    module_state, loss_state = hash_attributes(module), loss.hash_internal_state()
     generators.seed_from_key(_TRIAL_SEED, x.device)
     with torch.no_grad():
-        loss.of(module(x), y)
+        loss.compute_per_example(module(x), y)
     if changed := " and ".join(find_changed_names(module_state, hash_attributes(module))):
         raise ScenarioError(
             f"model: {model_name} changes {changed} with every batch, which other workers would not see; "
@@ -179,10 +179,14 @@ def _compute_checked_output(
         ) from error
     shape = f"model: {model_name} returns shape {tuple(output.shape)} for {len(x)} examples"
     if y.dim() == 1 and y.dtype == torch.int64 and output.shape != (len(x), outputs):
-        advice = "; for regression on integers, set answers = 'numbers' in the loss" if loss.answers == "any" else ""
+        advice = (
+            "; for regression on integers, set answers = 'numbers' in the loss"
+            if loss.model_output_kind == "any"
+            else ""
+        )
         raise ScenarioError(f"{shape}; it must be (examples, classes) = {(len(x), outputs)}{advice}")
     try:
-        losses = loss.of(output, y)
+        losses = loss.compute_per_example(output, y)
     except Exception as error:
         if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
             raise
@@ -209,17 +213,21 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
 
     The second client's batch is padded, which reveals a model whose examples affect each other.
     """
-    weights, short = list_trainable(module), max(1, len(x) // 2)
+    weights, short = list_trainable_parameters(module), max(1, len(x) // 2)
     try:
         scale = torch.zeros((2, len(x)), device=x.device)
         scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
         stacked = {n: w.detach().expand(2, *w.shape) for n, w in module.named_parameters() if w.requires_grad}
         stepper = VmapStepper(module, loss)
         targets = torch.stack([y, y])
-        batched, _ = stepper.gradient(stacked, torch.stack([x, x]), targets, loss.reweigh(targets, scale))
+        batched, _ = stepper.compute_gradients(
+            stacked, torch.stack([x, x]), targets, loss.adjust_weights_for_masking(targets, scale)
+        )
         unused = []
         for client, count in enumerate((len(x), short)):
-            separate = torch.autograd.grad(loss.mean(module(x[:count]), y[:count]), weights, allow_unused=True)
+            separate = torch.autograd.grad(
+                loss.compute_batch_mean(module(x[:count]), y[:count]), weights, allow_unused=True
+            )
             unused.append(frozenset(k for k, gradient in enumerate(separate) if gradient is None))
             for name, gradient in zip(stacked, separate, strict=True):
                 got = batched[name][client]
@@ -233,5 +241,5 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
                         why if client else f"torch.func and autograd compute different gradients for {name}",
                     )
     except Exception as error:
-        return ModuleCheckResult("sequential", f"torch.func.vmap cannot run the model: {summarize(error)}")
-    return ModuleCheckResult("vmap", unused=unused[0] & unused[1])
+        return ModuleCheckResult("sequential", f"torch.func.vmap cannot run the model: {summarize_error(error)}")
+    return ModuleCheckResult("vmap", unused_parameters=unused[0] & unused[1])

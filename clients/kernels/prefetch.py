@@ -9,9 +9,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from fedsim.clients.deadline import ClientTimeoutError
 from fedsim.core import Examples
 from fedsim.data.lazy import ExampleError, ExampleReader
-from fedsim.plugins.randomness import generators_in_use
+from fedsim.plugins.randomness import holds_generator_lock
 
-AHEAD = 2
+PREFETCH_STEPS = 2
 """The number of local steps whose batches are read in advance."""
 
 
@@ -25,13 +25,13 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
     background = ThreadPoolExecutor(1, "fedsim-prefetch")  # The thread starts with the first task.
     try:
         for step in range(count):
-            if reader.uses_global_generators and generators_in_use():
+            if reader.uses_global_generators and holds_generator_lock():
                 pending.clear()
                 yield _read_in_this_thread(read, step)
                 continue
             # Nothing can overlap with the first step's read.
             ready = pending.popleft().result() if pending else _read_in_this_thread(read, step)
-            for later in range(step + 1 + len(pending), min(step + 1 + AHEAD, count)):
+            for later in range(step + 1 + len(pending), min(step + 1 + PREFETCH_STEPS, count)):
                 pending.append(background.submit(read, later))
             yield ready
     finally:

@@ -14,11 +14,11 @@ import torch
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
 from fedsim.clients.kernels.update import StepSettings
-from fedsim.core import LocalWork, rng
-from fedsim.core.client_hooks import PLAIN, Given, LocalStep
+from fedsim.core import LocalTrainingConfig, rng
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data import QuadraticData
-from fedsim.optimizers.pacing import AdaptiveRates
+from fedsim.optimizers.pacing import AdaptiveLrScheduler
 
 Matrix = npt.NDArray[np.float64]
 
@@ -33,7 +33,7 @@ class QuadraticKernel:
 
     name = "quadratic"
 
-    def __init__(self, data: QuadraticData, work: LocalWork, seed: int) -> None:
+    def __init__(self, data: QuadraticData, work: LocalTrainingConfig, seed: int) -> None:
         self._data, self._work, self._seed = data, work, seed
         self._update = StepSettings.from_config(work)
 
@@ -43,42 +43,48 @@ class QuadraticKernel:
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients on their quadratic objectives for one round, and return their updates."""
-        update = self._update.for_round(round, given)
+        update = self._update.for_round(round, adjustments)
         work = update.work
         centers, curvature = self._data.centers[clients], self._data.curvature[clients, None]
         start = np.broadcast_to(params.astype(np.float64), centers.shape)
         local = start.copy()
-        slots, earlier_steps = np.zeros((len(clients), update.optimizer.slots, local.shape[1])), None
-        if kept is not None and update.optimizer.slots:
-            before, earlier_steps = split_optimizer_state(kept, local.shape[1], update.optimizer.slots)
+        slots, earlier_steps = np.zeros((len(clients), update.optimizer.num_state_vectors, local.shape[1])), None
+        if optimizer_state is not None and update.optimizer.num_state_vectors:
+            before, earlier_steps = split_optimizer_state(
+                optimizer_state, local.shape[1], update.optimizer.num_state_vectors
+            )
             slots[:] = before
-        pacing = None if given.pace is None else AdaptiveRates(given.pace, given.rate)
+        pacing = (
+            None
+            if adjustments.adaptive_lr is None
+            else AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
+        )
         losses = np.zeros(len(clients))
         steps = work.local_steps or work.epochs or 1
-        key = rng.digest_rounds(self._seed, "noise", given.get_draw_rounds(round))
+        key = rng.derive_round_keys(self._seed, "noise", adjustments.get_draw_rounds(round))
         for step in range(steps):
             offset = local - centers  # (C, d)
             losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
             gradient = curvature * offset
             noise = self._data.noise * _draw_normals(key, clients, step, centers.shape[1]) if self._data.noise else None
-            if given.on_step is not None:
+            if adjustments.on_step is not None:
                 compute_gradient = partial(_compute_gradient, centers, curvature, noise)
-                hook_gradient = given.on_step(
+                hook_gradient = adjustments.on_step(
                     LocalStep(np.arange(len(clients)), local.copy(), update.for_step(step + 1).rate, compute_gradient)
                 )
                 if hook_gradient is not None:
                     gradient, noise = np.array(hook_gradient, np.float64), None
-            if update.heavy_ball:
-                # For all other steps, `StackedParameters.apply` adds these terms.
+            if update.is_heavy_ball:
+                # For all other steps, `StackedParameters.apply_gradients` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
             if noise is not None:
                 gradient += noise
-            if given.shift is not None:
-                gradient += given.shift + given.decay * local if given.decay else given.shift
+            if adjustments.shift is not None:
+                gradient += adjustments.shift + adjustments.decay * local if adjustments.decay else adjustments.shift
             _apply_step(update.for_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
         step_counts = np.full(len(clients), steps, np.int64)
         return LaneResult(
@@ -87,8 +93,8 @@ class QuadraticKernel:
             losses=losses / steps,
             steps=step_counts,
             examples=step_counts,
-            kept=join_optimizer_state(
-                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), step_counts, kept
+            optimizer_state=join_optimizer_state(
+                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), step_counts, optimizer_state
             ),
         )
 
@@ -105,11 +111,11 @@ def _apply_step(
     slots: Matrix,
     earlier_steps: npt.NDArray[np.float64] | None,
     gradient: Matrix,
-    pacing: AdaptiveRates | None,
+    pacing: AdaptiveLrScheduler | None,
 ) -> None:
     """Take one optimizer step on the clients' parameters `local`, in place. All arrays have one row per client."""
-    if update.heavy_ball:
-        if update.optimizer.slots:
+    if update.is_heavy_ball:
+        if update.optimizer.num_state_vectors:
             gradient = slots[:, 0] = update.work.momentum * slots[:, 0] + gradient
         local -= update.rate * gradient
         return
@@ -119,16 +125,16 @@ def _apply_step(
         (torch.from_numpy(np.array(start)),),  # A copy, because torch warns about read-only arrays.
         (vectors,),
         None if earlier_steps is None else torch.from_numpy(earlier_steps),
-        pacing=pacing,
+        adaptive_rates=pacing,
     )
-    stacked.apply(update, [torch.from_numpy(gradient)])
+    stacked.apply_gradients(update, [torch.from_numpy(gradient)])
 
 
 def _draw_normals(key: rng.Key, clients: Ids, step: int, size: int) -> Matrix:
     """Return `size` standard normal numbers per client for one local step, by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
-    radius = rng.uniforms(key, clients[:, None], step, coordinates, 0)
-    angle = rng.uniforms(key, clients[:, None], step, coordinates, 1)
+    radius = rng.draw_uniforms(key, clients[:, None], step, coordinates, 0)
+    angle = rng.draw_uniforms(key, clients[:, None], step, coordinates, 1)
     # `radius` can be 0, but 1 - radius cannot.
     normals: Matrix = np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle)
     return normals

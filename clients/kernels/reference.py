@@ -19,14 +19,14 @@ from torch.optim.sgd import sgd
 
 from fedsim.clients.kernels.base import Kernel
 from fedsim.clients.kernels.choice import KernelChoice
-from fedsim.clients.kernels.module_check import summarize
-from fedsim.clients.kernels.sequential import step_key
-from fedsim.core import ClientData, LocalWork
+from fedsim.clients.kernels.module_check import summarize_error
+from fedsim.clients.kernels.sequential import derive_step_seed
+from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.data import Partitioned
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers
-from fedsim.models.modules.building import list_trainable
-from fedsim.models.modules.trial import perturb_weights, restoring_module
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.trial import perturb_weights, restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 
@@ -60,13 +60,13 @@ class KernelCheck:
 
     module: nn.Module
     loss: Loss
-    held: ModuleBuffers | None
+    module_buffers: ModuleBuffers | None
     x: Tensor
     y: Tensor
     seed: int
-    make: Callable[[KernelChoice, ClientData, LocalWork], Kernel]
+    build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
 
-    def confirm_choice(self, choice: KernelChoice) -> KernelChoice:
+    def confirm_or_fall_back(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
         problem = self.find_disagreement(choice)
         if problem is None:
@@ -90,13 +90,15 @@ class KernelCheck:
         # the forward pass sees the first step through another view of the weights.
         batched = not choice.is_sequential
         counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
-        weights = list_trainable(self.module)
-        with generators.restoring_generators(self.x.device), restoring_module(self.module):
+        weights = list_trainable_parameters(self.module)
+        with generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
             perturb_weights(weights)
             lr = self._choose_learning_rate()
             if lr is None:
                 return None
-            work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_DECAY_PER_STEP / lr)
+            work = LocalTrainingConfig(
+                batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_DECAY_PER_STEP / lr
+            )
             expected = [self._compute_reference_update(work, client, count) for client, count in enumerate(counts)]
             if not all(update.isfinite().all() for update in expected):
                 return None
@@ -105,14 +107,14 @@ class KernelCheck:
             except Exception as error:
                 if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
-                return f"the {choice.kernel} kernel fails on this model: {summarize(error)}"
+                return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
             name = next(filter(None, map(self._find_first_difference, actual, expected)), None)
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
     def _choose_learning_rate(self) -> float | None:
         """Return a learning rate that moves the weights by 5% of their norm, or None if no such rate exists."""
-        weights = list_trainable(self.module)
-        with restoring_module(self.module):
+        weights = list_trainable_parameters(self.module)
+        with restoring_module_tensors(self.module):
             size = _compute_norm(weights)
             self._run_backward(0, 1, len(self.x))
             gradient_norm = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
@@ -120,13 +122,13 @@ class KernelCheck:
 
     def _run_backward(self, client: int, step: int, count: int) -> None:
         self.module.zero_grad()
-        generators.seed_from_key(step_key(self.seed, _ROUND, client, step), self.x.device)
-        self.loss.mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
+        generators.seed_from_key(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
+        self.loss.compute_batch_mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
-    def _compute_reference_update(self, work: LocalWork, client: int, count: int) -> Tensor:
+    def _compute_reference_update(self, work: LocalTrainingConfig, client: int, count: int) -> Tensor:
         """Return the flat update that a plain PyTorch training loop computes on the first `count` examples."""
-        weights = list_trainable(self.module)
-        with restoring_module(self.module):
+        weights = list_trainable_parameters(self.module)
+        with restoring_module_tensors(self.module):
             start = _flatten_tensors(weights)
             for step in range(1, (work.local_steps or 1) + 1):
                 self._run_backward(client, step, count)
@@ -148,18 +150,18 @@ class KernelCheck:
                     )
             return _flatten_tensors(weights) - start
 
-    def _train_with_kernel(self, choice: KernelChoice, work: LocalWork, counts: list[int]) -> Tensor:
+    def _train_with_kernel(self, choice: KernelChoice, work: LocalTrainingConfig, counts: list[int]) -> Tensor:
         """Train test clients with the chosen kernel, and return their updates.
 
         Client i has the first `counts[i]` examples.
         """
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
-        params = _flatten_tensors(list_trainable(self.module))
-        if self.held is not None and choice.is_sequential:
-            params = torch.cat([params, self.held.read().cpu()])
-        with restoring_module(self.module):
-            result = self.make(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
+        params = _flatten_tensors(list_trainable_parameters(self.module))
+        if self.module_buffers is not None and choice.is_sequential:
+            params = torch.cat([params, self.module_buffers.read().cpu()])
+        with restoring_module_tensors(self.module):
+            result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 
     def _find_first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
@@ -179,7 +181,7 @@ def _list_fallback_kernels(choice: KernelChoice, reason: str) -> Iterator[Kernel
     sequential = KernelChoice("sequential", 1, reason)
     if choice.kernel != "sequential":
         yield sequential
-    yield replace(sequential, reason=f"{reason}; using loss.backward()", backward=True)
+    yield replace(sequential, reason=f"{reason}; using loss.backward()", uses_backward=True)
 
 
 def _flatten_tensors(tensors: list[nn.Parameter]) -> Tensor:

@@ -12,28 +12,28 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.augment import RoundAugmenter
-from fedsim.clients.batches import Batches, draw
+from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import feed
-from fedsim.clients.kernels.accumulation import accumulate, compute_output
-from fedsim.clients.kernels.base import AT_ONCE, LaneResult
-from fedsim.clients.kernels.feed import ReusableMatrix, as_readonly_tensor, copy_to_tensor, create_source
+from fedsim.clients.kernels.accumulation import accumulate_gradients, compute_output
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
+from fedsim.clients.kernels.feed import ReusableMatrix, as_readonly_tensor, copy_to_tensor, create_example_source
 from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, make_writable, split_optimizer_state
-from fedsim.clients.kernels.step_hook import call_hook
+from fedsim.clients.kernels.step_hook import call_step_hook
 from fedsim.clients.kernels.update import StepSettings
-from fedsim.core import ClientData, Layout, LocalWork, rng
-from fedsim.core.client_hooks import PLAIN, Given, StepHook
+from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
-from fedsim.models.modules.building import list_trainable
-from fedsim.optimizers.pacing import AdaptiveRates
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.optimizers.pacing import AdaptiveLrScheduler
 from fedsim.task import Loss
 
 
-def step_key(seed: int, round: int, client: int, step: int) -> int:
+def derive_step_seed(seed: int, round: int, client: int, step: int) -> int:
     """Return the seed for the random draws that a custom module makes in one local step."""
-    return rng.digest(seed, "draws", round, client, step)
+    return rng.derive_key(seed, "draws", round, client, step)
 
 
 class SequentialKernel:
@@ -56,46 +56,48 @@ class SequentialKernel:
         loss: Loss,
         layout: Layout,
         data: ClientData,
-        work: LocalWork,
+        work: LocalTrainingConfig,
         seed: int,
         device: torch.device,
-        held: ModuleBuffers | None = None,
+        module_buffers: ModuleBuffers | None = None,
         *,
-        own: bool = False,
-        few: tuple[nn.Module, ...] = (),
-        backward: bool = False,
+        is_custom: bool = False,
+        running_stats_layers: tuple[nn.Module, ...] = (),
+        uses_backward: bool = False,
     ) -> None:
         self._module = module.to(device)
-        self._weights = list_trainable(self._module)
+        self._weights = list_trainable_parameters(self._module)
         self._weight_storage = [weight.detach() for weight in self._weights]
         self._views = self._get_parameter_views()
         self._module_buffers, self._is_custom, self._running_stats_layers, self._uses_backward = (
-            held,
-            own,
-            few,
-            backward,
+            module_buffers,
+            is_custom,
+            running_stats_layers,
+            uses_backward,
         )
         self._loss, self._layout = loss, layout
-        self._source, self._work, self._seed, self._device = create_source(data, device), work, seed, device
+        self._source, self._work, self._seed, self._device = create_example_source(data, device), work, seed, device
         self._deltas = ReusableMatrix(layout.size, device)
         self._update = StepSettings.from_config(work)
         self._optimizer = self._update.optimizer
-        self._slots = ReusableMatrix(layout.size * self._optimizer.slots, device)
+        self._slots = ReusableMatrix(layout.size * self._optimizer.num_state_vectors, device)
 
     def train(
         self,
         params: Parameters,
         clients: Ids,
         round: int,
-        kept: npt.NDArray[np.float32] | None = None,
-        given: Given = PLAIN,
+        optimizer_state: npt.NDArray[np.float32] | None = None,
+        adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train the clients one after the other for one round, and return their updates."""
-        rounds = given.get_draw_rounds(round)
-        batches = draw(self._work, self._seed, rounds, clients, self._source.counts[clients], given.taken)
-        steps, update, size = batches.steps, self._update.for_round(round, given), self._layout.size
+        rounds = adjustments.get_draw_rounds(round)
+        batches = draw_batches(
+            self._work, self._seed, rounds, clients, self._source.example_counts[clients], adjustments.completed_rounds
+        )
+        steps, update, size = batches.steps, self._update.for_round(round, adjustments), self._layout.size
         deltas, slots = self._deltas.get_rows(len(clients)), self._slots.get_rows(len(clients))
-        earlier_steps = self._load_optimizer_state(slots, kept)
+        earlier_steps = self._load_optimizer_state(slots, optimizer_state)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
         # No matrix product reads the starting weights, so they need no aligned copy.
         starts = [] if params.ndim > 1 else self._split_into_tensors(as_readonly_tensor(params[:size], self._device))
@@ -115,12 +117,16 @@ class SequentialKernel:
                 stacked = self._load_client_weights(
                     starts, slots[row], None if earlier_steps is None else earlier_steps[row : row + 1]
                 )
-                if given.shift is not None:
-                    shift = self._split_into_tensors(copy_to_tensor(given.shift[row], self._device))
+                if adjustments.shift is not None:
+                    shift = self._split_into_tensors(copy_to_tensor(adjustments.shift[row], self._device))
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
-                if given.pace is not None:
-                    stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
-                losses[row] = self._train_client(stacked, clients, batches, row, update, batches.round, given.on_step)
+                if adjustments.adaptive_lr is not None:
+                    stacked = replace(
+                        stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
+                    )
+                losses[row] = self._train_client(
+                    stacked, clients, batches, row, update, batches.round, adjustments.on_step
+                )
                 with torch.no_grad():
                     for weight, start, delta in zip(
                         self._weights, starts, self._split_into_tensors(deltas[row]), strict=True
@@ -134,16 +140,16 @@ class SequentialKernel:
             losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=join_optimizer_state(self._optimizer, as_array(slots), steps, kept),
+            optimizer_state=join_optimizer_state(self._optimizer, as_array(slots), steps, optimizer_state),
             buffers=None if buffers is None else buffers.cpu().numpy(),
         )
 
     def _load_optimizer_state(self, slots: Tensor, kept: npt.NDArray[np.float32] | None) -> Tensor | None:
         """Fill `slots` with the stored optimizer states or with zeros, and return the stored step counts, if any."""
-        if kept is None or not self._optimizer.slots:
+        if kept is None or not self._optimizer.num_state_vectors:
             slots.zero_()
             return None
-        vectors, earlier_steps = split_optimizer_state(kept, self._layout.size, self._optimizer.slots)
+        vectors, earlier_steps = split_optimizer_state(kept, self._layout.size, self._optimizer.num_state_vectors)
         slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
         return None if earlier_steps is None else as_readonly_tensor(earlier_steps, self._device)
 
@@ -185,7 +191,7 @@ class SequentialKernel:
         augment = RoundAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
         examples = feed.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
         for number, (x, y) in enumerate(examples, 1):
-            key = step_key(self._seed, round, int(clients[row]), number) if self._is_custom else 0
+            key = derive_step_seed(self._seed, round, int(clients[row]), number) if self._is_custom else 0
             if hook is not None:
                 loss = self._call_step_hook(hook, row, stacked, update.for_step(number), x, y, key)
                 if loss is not None:
@@ -209,7 +215,7 @@ class SequentialKernel:
                 torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
                 for weight, gradient in zip(stacked.weights, raw_gradients, strict=True)
             ]
-            stacked.apply(update, make_writable(gradients) if self._is_custom else gradients, unused)
+            stacked.apply_gradients(update, make_writable(gradients) if self._is_custom else gradients, unused)
         return stacked, loss
 
     def _call_step_hook(
@@ -243,7 +249,7 @@ class SequentialKernel:
             ]
 
         buffers = None if self._module_buffers is None else self._module_buffers.read()
-        loss = call_hook(hook, np.array([row]), stacked, update, differentiate)
+        loss = call_step_hook(hook, np.array([row]), stacked, update, differentiate)
         if loss is None and self._module_buffers is not None and buffers is not None:
             self._module_buffers.load(buffers)
         return loss
@@ -259,11 +265,11 @@ class SequentialKernel:
         if (
             not self._is_custom
         ):  # The batches of a custom module are not split further, because its examples may interact.
-            size = min(size, AT_ONCE)
+            size = min(size, MAX_EXAMPLES_PER_PASS)
         return (
             self._compute_gradients(x, y)
             if len(x) <= size
-            else accumulate(self._compute_gradients, self._loss, x, y, size)
+            else accumulate_gradients(self._compute_gradients, self._loss, x, y, size)
         )
 
     def _compute_gradients(
@@ -274,7 +280,7 @@ class SequentialKernel:
         The gradient is None for a parameter that a custom model does not use.
         """
         with evaluation_mode(self._running_stats_layers if len(x) == 1 else ()):
-            loss = self._loss.mean(compute_output(self._module, x, self._work.precision), y)
+            loss = self._loss.compute_batch_mean(compute_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share
             if self._uses_backward:
                 self._module.zero_grad()

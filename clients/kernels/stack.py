@@ -30,7 +30,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.feed import Step
+from fedsim.clients.kernels.feed import StepBatch
 from fedsim.clients.kernels.stacked import StackedParameters
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import Layout
@@ -38,32 +38,32 @@ from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 
-class StackStepper:
+class MlpStepper:
     """Takes one local step of a multilayer perceptron (linear layers with ReLU) for several clients at once."""
 
     name = "stack"
 
     def __init__(self, layout: Layout, loss: Loss) -> None:
-        assert loss.stacked, f"{loss.kind} has no hand-written derivative"
+        assert loss.has_analytic_gradient, f"{loss.kind} has no hand-written derivative"
         self.loss = loss
         weights, biases = layout.shapes[0::2], layout.shapes[1::2]
         chained = all(previous_error[0] == after[1] for previous_error, after in pairwise(weights))
         assert chained, f"each layer's input size must equal the previous layer's output size: {layout}"
         assert biases == tuple(w[:1] for w in weights), f"each weight must be followed by its bias: {layout}"
 
-    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         weights, biases = stacked.weights[0::2], stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
         for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
             inputs.append(torch.bmm(inputs[-1], weight.mT).add_(bias.unsqueeze(1)).relu_())  # (A, B, out)
         logits = torch.bmm(inputs[-1], weights[-1].mT)  # (A, B, K), the bias is added by the loss
-        losses, error = self.loss.errors(logits, biases[-1], batch.y, batch.scale)
+        losses, error = self.loss.compute_loss_and_gradient(logits, biases[-1], batch.y, batch.example_weights)
         gradients: list[Tensor] = []
         for depth in reversed(range(len(weights))):
             # This must precede the change of the weights.
             previous_error = _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
-            if update.plain:
+            if update.is_plain_sgd:
                 decay_factor = 1.0 - update.rate * update.decay
                 _update_weights(weights[depth], error, inputs[depth], update.rate, decay_factor)
                 if update.decay:
@@ -77,7 +77,7 @@ class StackStepper:
                 gradients += [error.sum(1), torch.bmm(error.mT, inputs[depth])]
             error = previous_error
         if gradients:
-            stacked.apply(update, tuple(reversed(gradients)))
+            stacked.apply_gradients(update, tuple(reversed(gradients)))
         return losses
 
 
@@ -104,24 +104,24 @@ def _backpropagate_error(error: Tensor, weight: Tensor, activation: Tensor) -> T
 
 
 Integers = npt.NDArray[np.int64]
-WIDTHS = (16, 8, 4)
+SIMD_WIDTHS = (16, 8, 4)
 """The possible numbers of float32 values in a SIMD vector."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class CrossEntropyOfLanes(CrossEntropy):
+class MultiLaneCrossEntropy(CrossEntropy):
     """Cross-entropy for several groups of clients (lanes) in one batch, rounded exactly as for each group alone.
 
     `remainder_indices` lists the examples at the end of each group that do not fill a SIMD vector of `simd_width`
     values.
     """
 
-    left_over: Integers
-    vector: int
+    remainder_indices: Integers
+    simd_width: int
 
     def log_softmax(self, front: Tensor) -> Tensor:
         """Return the log-softmax of logits (classes, clients, batch), rounded as if each client group trained alone."""
-        return log_softmax(front, self.left_over, self.vector)
+        return log_softmax(front, self.remainder_indices, self.simd_width)
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
@@ -170,7 +170,7 @@ def detect_simd_width() -> int | None:
 
     Groups of clients can only be joined into one batch with unchanged rounding if this width is known.
     """
-    return next((width for width in WIDTHS if _is_correct_simd_width(width)), None)
+    return next((width for width in SIMD_WIDTHS if _is_correct_simd_width(width)), None)
 
 
 def _is_correct_simd_width(width: int) -> bool:

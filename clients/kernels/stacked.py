@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.optimizers import Optimizer
-from fedsim.optimizers.pacing import AdaptiveRates, flatten_to_rows, scale_steps
+from fedsim.optimizers.pacing import AdaptiveLrScheduler, flatten_to_rows, scale_steps
 
 
 @dataclass(frozen=True)
@@ -36,24 +36,24 @@ class StackedParameters:
     weights: tuple[Tensor, ...]
     starts: tuple[Tensor, ...]
     slots: tuple[tuple[Tensor, ...], ...]
-    done: Tensor | None = None
+    earlier_steps: Tensor | None = None
     shift: tuple[Tensor, ...] = ()
-    pacing: AdaptiveRates | None = None
-    skipped: Counter[int] = field(default_factory=Counter)
+    adaptive_rates: AdaptiveLrScheduler | None = None
+    skipped_steps: Counter[int] = field(default_factory=Counter)
 
-    def take_first(self, count: int) -> StackedParameters:
+    def select_first_clients(self, count: int) -> StackedParameters:
         """Return views of the parameters and optimizer states of only the first `count` clients."""
         return StackedParameters(
             tuple(weight[:count] for weight in self.weights),
             self.starts if len(self.starts[0]) == 1 else tuple(start[:count] for start in self.starts),
             tuple(tuple(slot[:count] for slot in slots) for slots in self.slots),
-            None if self.done is None else self.done[:count],
+            None if self.earlier_steps is None else self.earlier_steps[:count],
             tuple(shift[:count] for shift in self.shift),
-            self.pacing,
-            self.skipped,
+            self.adaptive_rates,
+            self.skipped_steps,
         )
 
-    def apply(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
+    def apply_gradients(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
         """Take one optimizer step for all clients, in place. The gradients are overwritten.
 
         `unused` holds the indices of the parameters that the loss does not depend on. Their gradients are zero. As in
@@ -61,22 +61,22 @@ class StackedParameters:
         state. A proximal term or a drift correction gives every parameter a gradient, so then only weight decay is
         skipped.
         """
-        if update.plain and not self.shift:
+        if update.is_plain_sgd and not self.shift:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
             return
-        if not update.heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
+        if not update.is_heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
             # Of all steps, only SGD with momentum can use the sparse gradients of `nn.Embedding(sparse=True)`.
             gradients = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
-        if update.frozen and (self.pacing is not None or update.work.clip_norm is not None):
+        if update.frozen and (self.adaptive_rates is not None or update.work.clip_norm is not None):
             # Both read the gradients of all tensors.
             gradients = [torch.zeros_like(g) if k in update.frozen else g for k, g in enumerate(gradients)]
-        if self.pacing is not None:
-            # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
-            factor, before = self.pacing.compute_factors(gradients), [weight.clone() for weight in self.weights]
-            replace(self, pacing=None).apply(update, gradients, unused)
+        if self.adaptive_rates is not None:
+            # Read the gradients before `apply_gradients` overwrites them, then rescale the common step for each client.
+            factor, before = self.adaptive_rates.compute_factors(gradients), [weight.clone() for weight in self.weights]
+            replace(self, adaptive_rates=None).apply_gradients(update, gradients, unused)
             scale_steps(before, self.weights, factor)
-            self.pacing.observe(before, self.weights)
+            self.adaptive_rates.update_factors(before, self.weights)
             return
         work = update.work
         if self.shift:
@@ -95,14 +95,16 @@ class StackedParameters:
             optimizer = update.optimizer
             if k in unused:
                 if not (work.proximal_mu or self.shift):
-                    self.skipped[k] += 1
+                    self.skipped_steps[k] += 1
                     continue
                 optimizer = replace(optimizer, weight_decay=0.0)
-            elif work.weight_decay and not optimizer.decoupled:
+            elif work.weight_decay and not optimizer.has_decoupled_decay:
                 gradient.add_(weight, alpha=work.weight_decay)
             if work.proximal_mu and work.clip_norm is None and k not in update.private:
                 gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
-            count = self._get_step_count(update.number - self.skipped[k] if optimizer.counts else update.number, weight)
+            count = self._get_step_count(
+                update.step_number - self.skipped_steps[k] if optimizer.uses_step_count else update.step_number, weight
+            )
             optimizer.step(weight, gradient, self.slots[k], update.rate, count)
 
     def _add_proximal_term(self, update: StepSettings, gradients: Sequence[Tensor]) -> None:
@@ -112,7 +114,9 @@ class StackedParameters:
 
     def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
         """Return the optimizer's total step count: one number, or one per client if earlier rounds count too."""
-        return number if self.done is None else (self.done + number).view(-1, *[1] * (weight.ndim - 1))
+        return (
+            number if self.earlier_steps is None else (self.earlier_steps + number).view(-1, *[1] * (weight.ndim - 1))
+        )
 
 
 def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
@@ -132,7 +136,7 @@ def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
     return writable
 
 
-def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
+def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]:
     """Clip each client's gradients to `max_norm`, where the norm is taken over all of the client's tensors.
 
     As in PyTorch, the gradients are multiplied by min(1, max_norm / (norm + 1e-6)).
@@ -142,7 +146,7 @@ def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
     [0.6, 0.3, 0.8, 0.4]
     """
     norms = [torch.linalg.vector_norm(flatten_to_rows(gradient), dim=1) for gradient in gradients]
-    factor = (most / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
+    factor = (max_norm / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 
 
@@ -164,7 +168,7 @@ def join_optimizer_state(
 
     Return None if the optimizer has no state.
     """
-    if not optimizer.slots or not optimizer.counts:
-        return slots if optimizer.slots else None
+    if not optimizer.num_state_vectors or not optimizer.uses_step_count:
+        return slots if optimizer.num_state_vectors else None
     total_steps = steps if previous_state is None else previous_state[:, -1] + steps
     return np.concatenate([slots, total_steps[:, None].astype(np.float32)], axis=1)

@@ -13,18 +13,18 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.device import as_array
-from fedsim.clients.kernels.feed import Step, copy_to_tensor
+from fedsim.clients.kernels.feed import StepBatch, copy_to_tensor
 from fedsim.clients.kernels.stacked import StackedParameters
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 
-Differentiate = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]]]
+GradientFunction = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]]]
 """A function that returns each client's loss and gradients on one step's batches, at the given parameter tensors."""
 
 
-def call_hook(
-    hook: StepHook, rows: Ids, stacked: StackedParameters, update: StepSettings, differentiate: Differentiate
+def call_step_hook(
+    hook: StepHook, rows: Ids, stacked: StackedParameters, update: StepSettings, differentiate: GradientFunction
 ) -> Tensor | None:
     """Call an `on_step` hook before a local step of several clients, and apply the gradients that it returns.
 
@@ -64,7 +64,9 @@ class _GradientRecorder(StackedParameters):
 
     gradients: list[Tensor] = field(default_factory=list)
 
-    def apply(self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object) -> None:
+    def apply_gradients(
+        self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object
+    ) -> None:
         """Record the gradients without changing any parameter."""
         self.gradients.extend(gradients)
 
@@ -76,17 +78,19 @@ class HookedStep:
     Batched training sorts the clients. `order` holds the original position of each sorted client.
     """
 
-    usual: Callable[[StackedParameters, Step, StepSettings], Tensor]
+    kernel_step: Callable[[StackedParameters, StepBatch, StepSettings], Tensor]
     hook: StepHook
     order: Ids
 
-    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
         """Call the `on_step` hook and take one local step. Return each client's batch loss before the step."""
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:
             recorder = _GradientRecorder(points, stacked.starts, stacked.slots)
             # The fast paths would change the parameters without storing a gradient.
-            return self.usual(recorder, batch, replace(update, plain=False, heavy_ball=False)), recorder.gradients
+            return self.kernel_step(
+                recorder, batch, replace(update, is_plain_sgd=False, is_heavy_ball=False)
+            ), recorder.gradients
 
-        losses = call_hook(self.hook, self.order[: len(stacked.weights[0])], stacked, update, differentiate)
-        return self.usual(stacked, batch, update) if losses is None else losses
+        losses = call_step_hook(self.hook, self.order[: len(stacked.weights[0])], stacked, update, differentiate)
+        return self.kernel_step(stacked, batch, update) if losses is None else losses

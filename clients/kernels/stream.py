@@ -25,21 +25,21 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.batches import Batches, BatchSizes, draw
+from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device import as_array, as_tensor
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Step, as_readonly_tensor, has_random_examples
+from fedsim.clients.kernels.feed import StepBatch, as_readonly_tensor, has_random_examples
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, detect_simd_width, find_simd_remainder
+from fedsim.clients.kernels.stack import MlpStepper, MultiLaneCrossEntropy, detect_simd_width, find_simd_remainder
 from fedsim.clients.kernels.stacked import StackedParameters
 from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import Layout
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.privacy.clipping import clip_rows
+from fedsim.privacy.clipping import clip_update_norms
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
-WINDOW_BYTES = 64 << 20
+MAX_PENDING_UPDATE_BYTES = 64 << 20
 """On a CPU, the maximum total size of the client updates that are computed before they are summed."""
 Integers = npt.NDArray[np.int64]
 
@@ -62,26 +62,26 @@ class Lane:
     clients: Ids
     round: int
     capacity: int
-    given: Callable[[Ids], Given] | None = None
-    longest: float | None = None
+    build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None
+    clip_norm: float | None = None
 
     @property
-    def training_inputs(self) -> Given:
+    def adjustments(self) -> TrainingAdjustments:
         """The strategy's changes to the local training of these clients, such as a drift correction."""
-        return PLAIN if self.given is None else self.given(self.clients)
+        return NO_ADJUSTMENTS if self.build_adjustments is None else self.build_adjustments(self.clients)
 
-    def train_separately(self, given: Given) -> LaneResult:
+    def train_separately(self, given: TrainingAdjustments) -> LaneResult:
         """Train this group of clients on its own, without joining it with other groups, and return the updates."""
         if given.start is None:
-            return self.kernel.train(self.params, self.clients, self.round, given=given)
-        return self.rebase(self.kernel.train(given.start, self.clients, self.round, given=given), given)
+            return self.kernel.train(self.params, self.clients, self.round, adjustments=given)
+        return self.rebase_updates(self.kernel.train(given.start, self.clients, self.round, adjustments=given), given)
 
-    def rebase(self, result: LaneResult, given: Given) -> LaneResult:
+    def rebase_updates(self, result: LaneResult, given: TrainingAdjustments) -> LaneResult:
         """Make the updates of clients that started from their own models relative to the global model, in place.
 
         Nothing changes if the strategy asks for updates that are relative to each client's starting point.
         """
-        if given.start is not None and not given.relative:
+        if given.start is not None and not given.delta_from_start:
             result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
         return result
 
@@ -97,11 +97,11 @@ class CompositeKernel(ABC):
     Groups of clients can be joined into one batch if their kernels have the same `batching_key`.
     """
 
-    family: object
+    batching_key: object
 
     @abstractmethod
     def train_together(
-        self, lanes: Sequence[Lane], adjustments: Sequence[Given], batcher: LaneBatcher
+        self, lanes: Sequence[Lane], adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
     ) -> list[LaneResult]:
         """Train several groups of clients (lanes) at once, with results bitwise identical to training each alone.
 
@@ -118,14 +118,26 @@ class LaneSplitter:
 
     kernel: Kernel
     capacity: int
-    longest: float | None = None
+    clip_norm: float | None = None
 
     def split_into_lanes(
-        self, params: Parameters, clients: Ids, round: int, given: Callable[[Ids], Given] | None = None
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None,
     ) -> list[Lane]:
         """Split clients, sorted by ID, into groups that train together. All of them start from the model `params`."""
         return [
-            Lane(self.kernel, params, clients[first : first + self.capacity], round, self.capacity, given, self.longest)
+            Lane(
+                self.kernel,
+                params,
+                clients[first : first + self.capacity],
+                round,
+                self.capacity,
+                build_adjustments,
+                self.clip_norm,
+            )
             for first in range(0, len(clients), self.capacity)
         ]
 
@@ -143,7 +155,7 @@ class LaneBatcher:
 
     def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
         """Return a cached training kernel with the same model layout and settings, to reuse its buffers."""
-        return self._shared_kernels.setdefault((kernel.layout, kernel.update), kernel)
+        return self._shared_kernels.setdefault((kernel.layout, kernel.step_settings), kernel)
 
     def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
         """Return a reusable array (rows, size) for clients' updates.
@@ -185,9 +197,9 @@ class LaneResults:
             result = self._ready.pop(number)
             if isinstance(result, Exception):
                 raise result
-            clip_norm = self._lanes[number].longest
+            clip_norm = self._lanes[number].clip_norm
             if clip_norm is not None:
-                clip_rows(result.deltas, clip_norm)
+                clip_update_norms(result.deltas, clip_norm)
             yield result
 
     def _record_seconds(self, seconds: float) -> None:
@@ -200,22 +212,22 @@ class LaneResults:
         lane = self._lanes[first]
         if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
             return self._train_composite(first, lane.kernel)
-        numbers = [] if lane.is_full or not can_share_stream(lane.kernel) else self._find_joinable_lanes(first)
+        numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_joinable_lanes(first)
         if len(numbers) < 2:
-            return {first: lane.train_separately(lane.training_inputs)}
-        results = train_together([self._lanes[number] for number in numbers], self._batcher)
+            return {first: lane.train_separately(lane.adjustments)}
+        results = train_joined_lanes([self._lanes[number] for number in numbers], self._batcher)
         return dict(zip(numbers, results, strict=True))
 
     def _find_joinable_lanes(self, first: int) -> list[int]:
         """Return the numbers of the consecutive client groups (lanes), from `first` on, that can train in one batch."""
         lane = self._lanes[first]
         size, rows, numbers = len(lane.params), 0, []
-        max_clients = WINDOW_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
+        max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
             # Results are read in order, so the search ends at the first lane that cannot be joined.
-            if len(lane.params) != size or rows > max_clients or lane.is_full or not can_share_stream(lane.kernel):
+            if len(lane.params) != size or rows > max_clients or lane.is_full or not can_join_lanes(lane.kernel):
                 break
             numbers.append(number)
         return numbers
@@ -225,29 +237,29 @@ class LaneResults:
         lead, lanes, rows = self._lanes[first], [], 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
-            related = isinstance(lane.kernel, CompositeKernel) and lane.kernel.family is kernel.family
+            related = isinstance(lane.kernel, CompositeKernel) and lane.kernel.batching_key is kernel.batching_key
             if not related or lane.round != lead.round or rows > lead.capacity:
                 break
             lanes.append(lane)
         if len(lanes) > 1:
             # After an error the lanes train alone, so that it is raised for the lane that has caused it.
             with suppress(Exception):
-                adjustments = [lane.training_inputs for lane in lanes]
+                adjustments = [lane.adjustments for lane in lanes]
                 results = kernel.train_together(lanes, adjustments, self._batcher)
-                return dict(enumerate(map(Lane.rebase, lanes, results, adjustments), first))
-        return {first: lead.train_separately(lead.training_inputs)}
+                return dict(enumerate(map(Lane.rebase_updates, lanes, results, adjustments), first))
+        return {first: lead.train_separately(lead.adjustments)}
 
 
-def can_share_stream(kernel: Kernel) -> bool:
+def can_join_lanes(kernel: Kernel) -> bool:
     """Return whether groups of clients that use `kernel` can be joined into one batch without changing their results.
 
     This needs a multilayer perceptron, SGD and the cross-entropy loss.
     """
     return (
         isinstance(kernel, LaneKernel)
-        and isinstance(kernel.stepper, StackStepper)
+        and isinstance(kernel.stepper, MlpStepper)
         and type(kernel.stepper.loss) is CrossEntropy
-        and kernel.update.heavy_ball
+        and kernel.step_settings.is_heavy_ball
         # Random draws are seeded by the client's id, and a joined batch knows only row numbers.
         and not kernel.work.augment
         and not has_random_examples(kernel.source)
@@ -276,10 +288,10 @@ class _SampledLane(NamedTuple):
     batches: Batches
     rows: Integers
     widths: tuple[int, ...]
-    given: Given
+    given: TrainingAdjustments
 
 
-def train_together(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResult | Exception]:
+def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResult | Exception]:
     """Train several groups of clients (lanes), and join compatible groups into one batch for speed.
 
     All groups must have the same model size. Return each group's result or exception, in the order of `lanes`.
@@ -288,14 +300,14 @@ def train_together(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResu
         sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _get_lane_device(lanes[0])
     )
     results: dict[int, LaneResult | Exception] = {}
-    by_lane: dict[int, Given] = {}
+    by_lane: dict[int, TrainingAdjustments] = {}
     for number, lane in enumerate(lanes):
         try:
-            lane_adjustments = lane.training_inputs
+            lane_adjustments = lane.adjustments
             if (
                 lane_adjustments.start is None
-                and lane_adjustments.taken is None
-                and lane_adjustments.pace is None
+                and lane_adjustments.completed_rounds is None
+                and lane_adjustments.adaptive_lr is None
                 and lane_adjustments.on_step is None
             ):
                 by_lane[number] = lane_adjustments
@@ -347,13 +359,13 @@ def _split_by_capacity(group: Sequence[_SampledLane]) -> list[list[_SampledLane]
     return parts
 
 
-def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, Given]) -> list[_SampledLane]:
+def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdjustments]) -> list[_SampledLane]:
     """Draw the mini-batches of several groups of clients. Runs with the same data, seed and round share one draw."""
     groups: dict[Hashable, list[int]] = {}
     # `can_join_lanes` accepts no other kernel.
     kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in by_lane}
     for (kernel, round), numbers in groupby(by_lane, lambda number: (kernels[number], lanes[number].round)):
-        groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, round), []).extend(numbers)
+        groups.setdefault((kernel.source.dataset_key, kernel.sampling_settings, kernel.seed, round), []).extend(numbers)
     sampled_lanes = []
     for group in groups.values():
         kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
@@ -361,11 +373,11 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, Given]) -> l
         rows = np.arange(len(ids))
         if kernels[group[-1]] is not kernel:  # The lanes belong to several runs.
             ids, rows = np.unique(ids, return_inverse=True)
-        batches = draw(kernel.work, kernel.seed, lanes[group[0]].round, ids, kernel.source.counts[ids])
-        batch_sizes = batches.cuts
+        batches = draw_batches(kernel.work, kernel.seed, lanes[group[0]].round, ids, kernel.source.example_counts[ids])
+        batch_sizes = batches.batch_sizes
         widths = (
-            [batch_sizes.widths] * len(group)
-            if batch_sizes.alike
+            [batch_sizes.max_sizes] * len(group)
+            if batch_sizes.is_uniform
             else np.maximum.reduceat(batch_sizes.sizes[rows], ends[:-1]).tolist()
         )
         for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
@@ -390,7 +402,7 @@ def _train_as_one_batch(
                 sampled.lane.params
             )  # Each row holds the starting weights until its update replaces them.
         params = as_tensor(pool)
-    order = joined.batches.longest_first
+    order = joined.batches.order_by_steps
     # Only a CPU has the softmax remainders that `_MultiLaneStepper` reproduces.
     stepper = (
         _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
@@ -402,7 +414,7 @@ def _train_as_one_batch(
         )
     row_ids, round = np.arange(len(lanes)), part[0].lane.round
     trained = lead.train_on_batches(
-        joined, joined.batches, params, row_ids, round, given=given, stepper=stepper, into=pool
+        joined, joined.batches, params, row_ids, round, adjustments=given, stepper=stepper, out=pool
     )
     if order is not None:  # The rows were written in sorted order, most steps first.
         np.copyto(pool, trained.deltas)
@@ -422,36 +434,36 @@ class _JoinedSource:
         steps, padded_size = len(part[0].widths), max(part[0].widths, default=0)
         draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
         drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
-        self.key, self.black = None, None
+        self.dataset_key, self.black_pixel = None, None
         self.example_bytes = part[0].kernel.source.example_bytes
         self._clients = np.concatenate([sampled.lane.clients for sampled in part])
         self._sources = [same_draw[0].kernel.source for same_draw in draws]
         self._source_indices = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
         self._has_several_runs = any(sampled.kernel is not part[0].kernel for sampled in part)
-        batch_sizes = part[0].batches.cuts  # If each lane is uniform, equal widths imply equal batch sizes.
-        if not all(batches.cuts.alike for batches, _ in drawn):
+        batch_sizes = part[0].batches.batch_sizes  # If each lane is uniform, equal widths imply equal batch sizes.
+        if not all(batches.batch_sizes.is_uniform for batches, _ in drawn):
             batch_sizes = BatchSizes.from_sizes(
-                np.concatenate([batches.cuts.select_clients(rows)[:, :steps] for batches, rows in drawn])
+                np.concatenate([batches.batch_sizes.select_clients(rows)[:, :steps] for batches, rows in drawn])
             )
         self.batches = Batches(
             np.concatenate([sampled.positions[rows, :steps, :padded_size] for sampled, rows in drawn]), batch_sizes
         )
 
     @property
-    def counts(self) -> Integers:
+    def example_counts(self) -> Integers:
         """The number of training examples of each client in the joined batch."""
         return np.concatenate(
-            [source.counts[self._clients[self._source_indices == k]] for k, source in enumerate(self._sources)]
+            [source.example_counts[self._clients[self._source_indices == k]] for k, source in enumerate(self._sources)]
         )
 
-    def rows(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
+    def gather_examples(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
         """Return the examples (x, y) of some clients of the joined batch.
 
         Examples that runs share are read only once.
         """
         source_indices, ids = self._source_indices[clients], self._clients[clients]
         if len(self._sources) == 1 and not self._has_several_runs:
-            return self._sources[0].rows(ids, positions)
+            return self._sources[0].gather_examples(ids, positions)
         _, unique, inverse = np.unique(source_indices * (ids.max() + 1) + ids, return_index=True, return_inverse=True)
         source_indices, ids, positions = source_indices[unique], ids[unique], positions[unique]
         ends = pairwise(
@@ -472,16 +484,16 @@ class _MultiLaneStepper:
 
     def __init__(self, layout: Layout, lanes: Integers) -> None:
         self._layout, self._lanes = layout, lanes
-        self._steppers: dict[tuple[int, int], StackStepper] = {}
+        self._steppers: dict[tuple[int, int], MlpStepper] = {}
 
-    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
         """Update all joined clients' parameters by one step, and return each client's batch loss before the step."""
         rows, padded_size = batch.x.shape[:2]
         if (rows, padded_size) not in self._steppers:
             width = detect_simd_width()
             assert width is not None, "lanes are joined only if the SIMD width is known"
-            loss = CrossEntropyOfLanes(
-                left_over=find_simd_remainder(self._lanes[:rows], padded_size, width), vector=width
+            loss = MultiLaneCrossEntropy(
+                remainder_indices=find_simd_remainder(self._lanes[:rows], padded_size, width), simd_width=width
             )
-            self._steppers[rows, padded_size] = StackStepper(self._layout, loss)
+            self._steppers[rows, padded_size] = MlpStepper(self._layout, loss)
         return self._steppers[rows, padded_size].step(stacked, batch, update)

@@ -9,16 +9,16 @@ For one client in one local step, let g be the gradient of the batch's mean loss
 
 |g| is the norm over all of the client's parameters. This is the order of a PyTorch loop: `clip_grad_norm_` sees the
 gradient of the whole objective, including FedProx's penalty, and the optimizer then adds weight decay. AdamW's weight
-decay never enters g. `StackedParameters.apply` takes the step.
+decay never enters g. `StackedParameters.apply_gradients` takes the step.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from fedsim.core import LocalWork
-from fedsim.core.client_hooks import PLAIN, Given
-from fedsim.optimizers import Optimizer, chosen
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
+from fedsim.optimizers import Optimizer, create_optimizer
 from fedsim.optimizers.sgd import Sgd
 
 
@@ -40,48 +40,56 @@ class StepSettings:
     decay : this multiple of the weights is added to each gradient together with a drift correction.
     """
 
-    work: LocalWork
+    work: LocalTrainingConfig
     optimizer: Optimizer
     round: int = field(compare=False)
-    number: int
+    step_number: int
     rate: float
-    heavy_ball: bool
-    plain: bool
-    alike: bool
-    steady: bool
-    factor: float = 1.0
+    is_heavy_ball: bool
+    is_plain_sgd: bool
+    is_same_each_step: bool
+    is_same_each_round: bool
+    rate_factor: float = 1.0
     frozen: frozenset[int] = frozenset()
     private: frozenset[int] = frozenset()
     decay: float = 0.0
 
     @classmethod
-    def from_config(cls, work: LocalWork) -> StepSettings:
+    def from_config(cls, work: LocalTrainingConfig) -> StepSettings:
         """Return the optimizer settings for the first local step of round 1, given the scenario's `client` section."""
-        optimizer = chosen(work)
+        optimizer = create_optimizer(work)
         sgd = isinstance(optimizer, Sgd) and not optimizer.nesterov
         heavy_ball = sgd and work.clip_norm is None
-        plain = heavy_ball and not (optimizer.slots or work.weight_decay or work.proximal_mu)
-        alike = not (optimizer.counts or work.rate_by_step)
-        return cls(work, optimizer, 1, 1, work.rate(1), heavy_ball, plain, alike, work.constant_rate)
+        plain = heavy_ball and not (optimizer.num_state_vectors or work.weight_decay or work.proximal_mu)
+        alike = not (optimizer.uses_step_count or work.has_per_step_lr)
+        return cls(work, optimizer, 1, 1, work.get_lr(1), heavy_ball, plain, alike, work.has_constant_lr)
 
-    def for_round(self, round: int, given: Given = PLAIN) -> StepSettings:
+    def for_round(self, round: int, given: TrainingAdjustments = NO_ADJUSTMENTS) -> StepSettings:
         """Return the optimizer settings for a round's first step, with the strategy's proximal term and rate factor."""
-        private = given.private if given.pull or self.work.proximal_mu else frozenset()
-        special = given.pace is not None or bool(given.frozen or private)
-        if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special and not given.decay:
+        private = given.private if given.proximal_mu or self.work.proximal_mu else frozenset()
+        special = given.adaptive_lr is not None or bool(given.frozen or private)
+        if (
+            self.is_same_each_round
+            and given.proximal_mu == 0.0
+            and given.lr_factor == 1.0
+            and not special
+            and not given.decay
+        ):
             return self
-        rate = self.work.rate(round) * given.rate
-        settings = replace(self, round=round, number=1, rate=rate, factor=given.rate, decay=given.decay)
+        rate = self.work.get_lr(round) * given.lr_factor
+        settings = replace(self, round=round, step_number=1, rate=rate, rate_factor=given.lr_factor, decay=given.decay)
         if special:
-            # The fast paths bypass `StackedParameters.apply`, which adapts the learning rate and freezes tensors.
-            settings = replace(settings, plain=False, heavy_ball=False, frozen=given.frozen, private=private)
-        if not given.pull:
+            # The fast paths bypass `StackedParameters.apply_gradients`, which adapts the learning rate and freezes tensors.
+            settings = replace(settings, is_plain_sgd=False, is_heavy_ball=False, frozen=given.frozen, private=private)
+        if not given.proximal_mu:
             return settings
         # The strategy's proximal coefficient adds to the scenario's.
-        return replace(settings, plain=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.pull))
+        return replace(
+            settings, is_plain_sgd=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.proximal_mu)
+        )
 
     def for_step(self, number: int) -> StepSettings:
         """Return the optimizer settings for local step `number` of the same round, with its learning rate."""
-        if self.alike:
+        if self.is_same_each_step:
             return self
-        return replace(self, number=number, rate=self.work.rate(self.round, number) * self.factor)
+        return replace(self, step_number=number, rate=self.work.get_lr(self.round, number) * self.rate_factor)

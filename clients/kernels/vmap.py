@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
-from fedsim.clients.kernels.base import AT_ONCE
-from fedsim.clients.kernels.feed import Step
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.feed import StepBatch
 from fedsim.clients.kernels.stacked import StackedParameters, make_writable
 from fedsim.clients.kernels.update import StepSettings
-from fedsim.models.modules.sharing import call_with
+from fedsim.models.modules.sharing import call_with_parameters
 from fedsim.task import Loss
 
 
@@ -29,22 +29,28 @@ class VmapStepper:
         self._unused, self._loss = unused, loss
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-            return loss.weighted(call_with(module, parameters, x), y, scale)
+            return loss.compute_weighted_sum(call_with_parameters(module, parameters, x), y, scale)
 
-        self.gradient = vmap(grad_and_value(weighted))
+        self.compute_gradients = vmap(grad_and_value(weighted))
 
-    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # The example weights have one row when all batches have the same size, but vmap needs one row for each client.
-        full_batch = batch.x, batch.y, self._loss.reweigh(batch.y, batch.scale.expand(len(batch.x), -1))
-        first, *others = zip(*(torch.split(tensor, AT_ONCE, dim=1) for tensor in full_batch), strict=True)
-        gradients, losses = self.gradient(parameters, *first)
+        full_batch = (
+            batch.x,
+            batch.y,
+            self._loss.adjust_weights_for_masking(batch.y, batch.example_weights.expand(len(batch.x), -1)),
+        )
+        first, *others = zip(*(torch.split(tensor, MAX_EXAMPLES_PER_PASS, dim=1) for tensor in full_batch), strict=True)
+        gradients, losses = self.compute_gradients(parameters, *first)
         for part in others:
-            part_gradients, part_losses = self.gradient(parameters, *part)
+            part_gradients, part_losses = self.compute_gradients(parameters, *part)
             gradients = {name: gradient + part_gradients[name] for name, gradient in gradients.items()}
             losses = losses + part_losses
         ordered = [gradients[name] for name in self._names]
-        stacked.apply(update, ordered if update.plain and not stacked.shift else make_writable(ordered), self._unused)
+        stacked.apply_gradients(
+            update, ordered if update.is_plain_sgd and not stacked.shift else make_writable(ordered), self._unused
+        )
         mean: Tensor = losses
         return mean

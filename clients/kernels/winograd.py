@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-MANY_CHANNELS = 256
+MIN_WINOGRAD_CHANNELS = 256
 """The number of channels from which Winograd's algorithm is faster than an ordinary convolution."""
 _TILE_BYTES = 1 << 22
 """The size of the tiles that are transformed at once. It bounds the memory for large batches."""
@@ -35,10 +35,10 @@ _INPUT, _FILTER, _OUTPUT = (torch.kron(matrix, matrix) for matrix in (_B, _G, _A
 def is_winograd_faster(shape: Sequence[int], stride: object, padding: object, dilation: object, groups: object) -> bool:
     """Return whether a convolution with this weight shape and these options is faster with Winograd's algorithm."""
     plain = stride == dilation == (1, 1) and padding in ((1, 1), "same") and groups == 1
-    return plain and tuple(shape[2:]) == (3, 3) and min(shape[:2]) >= MANY_CHANNELS
+    return plain and tuple(shape[2:]) == (3, 3) and min(shape[:2]) >= MIN_WINOGRAD_CHANNELS
 
 
-def has_suitable_layer(module: nn.Module) -> bool:
+def has_winograd_layer(module: nn.Module) -> bool:
     """Return whether a module has a convolution layer that Winograd's algorithm would speed up."""
     layers = (part for part in module.modules() if isinstance(part, nn.Conv2d))
     shapes = ((layer, (layer.out_channels, layer.in_channels, *layer.kernel_size)) for layer in layers)
@@ -64,7 +64,7 @@ def convolve(x: Tensor, weight: Tensor) -> Tensor:
     return y
 
 
-def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
+def compute_gradients(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients of the input and the weight of a Winograd convolution, given the gradient of its output."""
     (count, channels), (height, width) = weight.shape[:2], x.shape[2:]
     # The transforms are computed again, because they are four times as large as the images.
@@ -121,7 +121,7 @@ class _WinogradFunction(torch.autograd.Function):
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(context: Any, error: Tensor) -> tuple[Tensor, Tensor]:
-        return differentiate(error, *context.saved_tensors)
+        return compute_gradients(error, *context.saved_tensors)
 
 
 class WinogradMode(TorchFunctionMode):
@@ -137,7 +137,7 @@ class WinogradMode(TorchFunctionMode):
         """Compute a suitable `conv2d` call with Winograd's algorithm, and run all other PyTorch calls unchanged."""
         if func is torch.conv2d and len(args) == 7 and is_winograd_faster(args[1].shape, *args[3:]):
             x, weight, bias = args[:3]
-            # A frozen layer needs no weight gradient, which `differentiate` always computes.
+            # A frozen layer needs no weight gradient, which `compute_gradients` always computes.
             trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())
             usual = x.ndim == 4 and len(x) and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
             if trains and usual and has_even_sides(x.shape):

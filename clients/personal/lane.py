@@ -11,10 +11,10 @@ import numpy as np
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.personal.phases import Phase
-from fedsim.clients.personal.state import OWN_BUFFERS, PRIVATE
+from fedsim.clients.personal.phases import TrainingPhase
+from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS
 from fedsim.core.client_hooks import LocalStep, StepHook
-from fedsim.core.segments import Role, Segments
+from fedsim.core.segments import ParameterRoles, Role
 
 
 class TrainingLane:
@@ -32,8 +32,8 @@ class TrainingLane:
 
     def __init__(
         self,
-        run: Callable[[Phase], LaneResult],
-        segments: Segments,
+        run: Callable[[TrainingPhase], LaneResult],
+        segments: ParameterRoles,
         device: ArrayDevice,
         round: int,
         start: Rows,
@@ -41,10 +41,12 @@ class TrainingLane:
         export: Callable[[Rows], Rows],
     ) -> None:
         self.round = round
-        self.state = {name: export(rows) for name, rows in parts.items() if name not in (PRIVATE, OWN_BUFFERS)}
+        self.state = {
+            name: export(rows) for name, rows in parts.items() if name not in (PRIVATE_TENSORS, PERSONAL_BUFFERS)
+        }
         self._run, self._segments, self._device, self._export = run, segments, device, export
-        self._count, self._start, self._size = len(parts[PRIVATE]), start, segments.whole.size
-        self._private, self._personal_buffers = parts[PRIVATE], parts[OWN_BUFFERS]
+        self._count, self._start, self._size = len(parts[PRIVATE_TENSORS]), start, segments.full_layout.size
+        self._private, self._personal_buffers = parts[PRIVATE_TENSORS], parts[PERSONAL_BUFFERS]
         self._trained_copy = False
         self._examples = np.zeros(self._count, np.int64)
         self._result: LaneResult | None = None
@@ -71,7 +73,7 @@ class TrainingLane:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
         before = self._copy_result()
         result = self._run(
-            Phase(
+            TrainingPhase(
                 start=self._compute_models(),
                 is_copy=False,
                 epochs=epochs,
@@ -105,10 +107,13 @@ class TrainingLane:
         This model is not sent to the server.
         """
         self._copy_result()
-        start, num_buffers = self._device.put(start.astype(np.float32, copy=False)), self._personal_buffers.shape[1]
+        start, num_buffers = (
+            self._device.move_array(start.astype(np.float32, copy=False)),
+            self._personal_buffers.shape[1],
+        )
         shift = self._compute_shift(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
         result = self._run(
-            Phase(
+            TrainingPhase(
                 start=_append_buffers(
                     _append_buffers(start, self._personal_buffers), self._start[..., self._size + num_buffers :]
                 ),
@@ -136,22 +141,24 @@ class TrainingLane:
         result, segments = self._result, self._segments
         if result is None:
             raise ValueError("the personalization method must call lane.train()")
-        private = self._private[:, : segments.private.size] + segments.take(result.deltas, "private")
+        private = self._private[:, : segments.private.size] + segments.extract(result.deltas, "private")
         shared_buffers, personal_buffers = None, self._personal_buffers
         if result.buffers is not None:
-            private = _append_buffers(private, segments.take_buffers(result.buffers, "private"))
-            shared_buffers = segments.take_buffers(result.buffers, "shared") if segments.shared.buffers.size else None
+            private = _append_buffers(private, segments.extract_buffers(result.buffers, "private"))
+            shared_buffers = (
+                segments.extract_buffers(result.buffers, "shared") if segments.shared.buffers.size else None
+            )
             if not self._trained_copy:
                 personal_buffers = result.buffers[:, : personal_buffers.shape[1]]
-        deltas = segments.take(result.deltas, "shared")
-        shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, kept=None)
-        return shared, {**self.state, PRIVATE: private, OWN_BUFFERS: personal_buffers}
+        deltas = segments.extract(result.deltas, "shared")
+        shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, optimizer_state=None)
+        return shared, {**self.state, PRIVATE_TENSORS: private, PERSONAL_BUFFERS: personal_buffers}
 
     def _compute_shift(self, anchor: Rows, proximal_mu: float) -> Rows:
         """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor)."""
         # If all clients have the same anchor, one row serves them all and stays in the cache.
         rows = anchor[:1] if isinstance(anchor, np.ndarray) and anchor.ndim == 2 and not anchor.strides[0] else anchor
-        shift = self._device.put((-proximal_mu * rows).astype(np.float32, copy=False))
+        shift = self._device.move_array((-proximal_mu * rows).astype(np.float32, copy=False))
         return np.broadcast_to(shift, (self._count, self._size))
 
     def _copy_result(self) -> LaneResult | None:

@@ -11,21 +11,23 @@ import numpy as np
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Lane, LaneBatcher, train_together
+from fedsim.clients.kernels.stream import Lane, LaneBatcher, train_joined_lanes
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, rng
-from fedsim.core.client_hooks import Given, StepHook
+from fedsim.core import LocalTrainingConfig, rng
+from fedsim.core.client_hooks import StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids
-from fedsim.core.personal import with_length
+from fedsim.core.personal import with_training_length
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:
     """Return the seed for the mini-batches of a named personalization phase. For None, return the run's own seed."""
-    return seed if batches is None else rng.digest(seed, f"personal.{batches}") >> 65  # A scenario's seed has 63 bits.
+    return (
+        seed if batches is None else rng.derive_key(seed, f"personal.{batches}") >> 65
+    )  # A scenario's seed has 63 bits.
 
 
 @dataclass(frozen=True, kw_only=True)
-class Phase:
+class TrainingPhase:
     """The settings of one phase of local training in a personalization method, such as training only the head.
 
     Attributes
@@ -49,11 +51,17 @@ class Phase:
     shift: Rows | None = None
     decay: float = 0.0
 
-    def combine(self, given: Given, rows: slice) -> Given:
+    def merge_adjustments(self, given: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
         """Combine this phase's settings with the strategy's training adjustments, for the clients in `rows`."""
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
-            return Given(shift, taken=given.taken, draws=given.draws, frozen=self.frozen, decay=self.decay)
+            return TrainingAdjustments(
+                shift,
+                completed_rounds=given.completed_rounds,
+                draw_rounds=given.draw_rounds,
+                frozen=self.frozen,
+                decay=self.decay,
+            )
         if (hook := self.on_step) is not None:
             given = replace(given, on_step=lambda step: hook(replace(step, rows=step.rows + rows.start)))
         return replace(given, frozen=given.frozen | self.frozen) if self.frozen else given
@@ -62,28 +70,37 @@ class Phase:
 class PhaseTrainers:
     """Creates and caches a trainer for each phase of a personalization method. Phases differ in length and batches."""
 
-    def __init__(self, full_model_trainer: Trainer, work: LocalWork, seed: int) -> None:
+    def __init__(self, full_model_trainer: Trainer, work: LocalTrainingConfig, seed: int) -> None:
         self._full_model_trainer, self._work, self._seed = full_model_trainer, work, seed
         self._trainers: dict[tuple[bool, int | None, int | None, str | None], Trainer] = {}
 
     def train(
-        self, clients: Ids, round: int, given: Given, foreign: CustomWorkInputs | None, phase: Phase
+        self,
+        clients: Ids,
+        round: int,
+        given: TrainingAdjustments,
+        foreign: CustomWorkInputs | None,
+        phase: TrainingPhase,
     ) -> LaneResult:
         """Run one personalization phase for a group of clients. The result is valid until the next call."""
-        given = phase.combine(given, slice(0, len(clients)))
+        given = phase.merge_adjustments(given, slice(0, len(clients)))
         return self._get_trainer(phase).train(phase.start, clients, round, None, given, foreign)
 
     def train_together(
-        self, lanes: Sequence[Lane], lane_adjustments: Sequence[Given], batcher: LaneBatcher, phase: Phase
+        self,
+        lanes: Sequence[Lane],
+        lane_adjustments: Sequence[TrainingAdjustments],
+        batcher: LaneBatcher,
+        phase: TrainingPhase,
     ) -> LaneResult:
         """Run one personalization phase for several groups of clients in one batch, with unchanged results."""
         kernel, parts = self._get_trainer(phase).kernel, []
-        for lane, given, rows in zip(lanes, lane_adjustments, list_rows(lanes), strict=True):
+        for lane, given, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
-            combined = phase.combine(given, rows)
+            combined = phase.merge_adjustments(given, rows)
             parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _constant(combined)))
         results = []
-        for result in train_together(parts, batcher):
+        for result in train_joined_lanes(parts, batcher):
             if isinstance(result, Exception):
                 raise result
             results.append(result)
@@ -93,21 +110,23 @@ class PhaseTrainers:
         clients, deltas, losses, steps, examples = map(np.concatenate, fields)
         return LaneResult(clients, deltas, losses, steps, examples)
 
-    def _get_trainer(self, phase: Phase) -> Trainer:
+    def _get_trainer(self, phase: TrainingPhase) -> Trainer:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches
         if key not in self._trainers:
             work = replace(self._work, proximal_mu=0.0) if phase.is_copy else self._work
-            work = with_length(work, phase.epochs, phase.steps)
+            work = with_training_length(work, phase.epochs, phase.steps)
             usual = work == self._work and phase.batches is None
             seed = derive_batch_seed(self._seed, phase.batches)
-            self._trainers[key] = self._full_model_trainer if usual else self._full_model_trainer.with_work(work, seed)
+            self._trainers[key] = (
+                self._full_model_trainer if usual else self._full_model_trainer.with_training_settings(work, seed)
+            )
         return self._trainers[key]
 
 
-def list_rows(lanes: Sequence[Lane]) -> list[slice]:
+def list_lane_slices(lanes: Sequence[Lane]) -> list[slice]:
     """Return the slice of rows that each group of clients (lane) occupies when the groups are concatenated."""
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 
 
-def _constant(given: Given) -> Callable[[Ids], Given]:
+def _constant(given: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
     return lambda _: given

@@ -10,7 +10,7 @@ from torch import nn
 
 from fedsim.core import Layout, ScenarioError
 from fedsim.core.personal import ModelParts, PersonalMethod
-from fedsim.core.segments import Segments
+from fedsim.core.segments import ParameterRoles
 
 HEAD_NAMES = ("head", "classifier")
 """A submodule with one of these names is taken to be the model's head, even if it is not the last layer."""
@@ -18,7 +18,9 @@ _NORMALIZATION = re.compile(r"Norm(\dd)?$")
 """Matches the class names of PyTorch's normalization layers, and of look-alikes such as `LlamaRMSNorm`."""
 
 
-def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, required: Sequence[str] = ()) -> Segments:
+def assign_tensor_roles(
+    module: nn.Module, layout: Layout, method: PersonalMethod, required: Sequence[str] = ()
+) -> ParameterRoles:
     """Decide for each tensor of a model whether it is shared with the server, private to each client, or frozen.
 
     `required` holds name patterns that the model itself declares private.
@@ -31,17 +33,17 @@ def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, req
     remedy = f". Correct the pattern, or remove personal.private to use the default of {method.method}"
     selected = match_patterns(method.private or (), names, "personal.private", remedy)
     if method.private is None or not method.patterns_replace_default:
-        selected |= frozenset(method.select_private(describe_parts(module, layout)))
+        selected |= frozenset(method.select_private(find_model_parts(module, layout)))
         if unknown := sorted(selected.difference(names), key=str):
             text = f"select_private returned {unknown[0]!r}, but the model has {', '.join(names)}"
             raise ScenarioError(f"personal.method: {text}")
     private = match_patterns(required, names, "model")
     if not method.freezes:
-        return Segments(layout, private | selected)
+        return ParameterRoles(layout, private | selected)
     if selected.issuperset(layout.names):
         text = f"{method.method} would freeze all parameters ({', '.join(layout.names)}); name only the head"
         raise ScenarioError(f"personal.private: {text}")
-    return Segments(layout, private - selected, selected)
+    return ParameterRoles(layout, private - selected, selected)
 
 
 def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, remedy: str = "") -> frozenset[str]:
@@ -64,7 +66,7 @@ def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, reme
     return frozenset(matched)
 
 
-def describe_parts(module: nn.Module, layout: Layout) -> ModelParts:
+def find_model_parts(module: nn.Module, layout: Layout) -> ModelParts:
     """Return the names of a module's tensors, of its head, and of its normalization layers."""
     names = _list_tensor_names(layout)
     layers = {path for path, layer in module.named_modules() if _is_normalization(layer)}

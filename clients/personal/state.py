@@ -12,15 +12,15 @@ from fedsim.clients.formats import Rows
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.personal import PersonalMethod
-from fedsim.core.segments import Segments
+from fedsim.core.segments import ParameterRoles
 
-PERSONAL = "personal"
+PERSONAL_STATE = "personal"
 """The name of the store that holds each client's personalization state."""
-PRIVATE, OWN_BUFFERS = "model.private", "model.buffers"
+PRIVATE_TENSORS, PERSONAL_BUFFERS = "model.private", "model.buffers"
 """The reserved names of two parts of a state: the private tensors, and the buffers of the personal model."""
 
 
-class StateLayout:
+class PersonalStateLayout:
     """The positions of the named parts within a client's flat personalization state.
 
     A state holds the client's private tensors, followed by the method's own vectors, such as Ditto's personal model. If
@@ -31,20 +31,24 @@ class StateLayout:
     ScenarioError : the method's `start` does not return a dict of one-dimensional arrays.
     """
 
-    def __init__(self, method: PersonalMethod, segments: Segments, initial: Parameters, device: ArrayDevice) -> None:
-        size = segments.whole.size
+    def __init__(
+        self, method: PersonalMethod, segments: ParameterRoles, initial: Parameters, device: ArrayDevice
+    ) -> None:
+        size = segments.full_layout.size
         vectors = method.start(initial[:size].copy())
         if not isinstance(vectors, Mapping) or any(np.ndim(vector) != 1 for vector in vectors.values()):
             raise ScenarioError(f"personal.method: `start` of {method.method} must return a dict of 1-D arrays")
-        self.method_names = tuple(vectors)
-        buffers = initial[size : size + (segments.whole.buffers.writable if vectors else 0)]
-        parts = {PRIVATE: segments.take(initial, "private"), **vectors, OWN_BUFFERS: buffers}
+        self.method_vector_names = tuple(vectors)
+        buffers = initial[size : size + (segments.full_layout.buffers.writable_size if vectors else 0)]
+        parts = {PRIVATE_TENSORS: segments.extract(initial, "private"), **vectors, PERSONAL_BUFFERS: buffers}
         ends = pairwise((0, *accumulate(len(part) for part in parts.values())))
         self._columns = {name: slice(*pair) for name, pair in zip(parts, ends, strict=True)}
         self._device = device
-        self.initial = device.put(np.concatenate([np.asarray(part, np.float32) for part in parts.values()]))
+        self.initial_state = device.move_array(
+            np.concatenate([np.asarray(part, np.float32) for part in parts.values()])
+        )
         """The flat personalization state of a client that has not trained yet."""
-        self.size = len(self.initial)
+        self.size = len(self.initial_state)
 
     def unpack(self, rows: Rows) -> dict[str, Rows]:
         """Split flat personalization states, one row per client, into views of their named parts."""
@@ -64,6 +68,6 @@ class StateLayout:
                 raise ValueError(f"lane.state has the new entry {name!r}; return its initial value from `start`")
             if shape != shapes[name]:
                 raise ValueError(f"lane.state[{name!r}] must be an array of shape {shapes[name]}, got {shape}")
-        used = [name for name, (_, width) in shapes.items() if width] or [PRIVATE]
-        arrays = [self._device.put(parts[name].astype(np.float32, copy=False)) for name in used]
+        used = [name for name, (_, width) in shapes.items() if width] or [PRIVATE_TENSORS]
+        arrays = [self._device.move_array(parts[name].astype(np.float32, copy=False)) for name in used]
         return arrays[0] if len(arrays) == 1 else np.concatenate(arrays, axis=1)

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_work import ClientWork, Work
+from fedsim.core.client_work import LocalTrainingResult, TrainingMethod
 
 Vector = npt.NDArray[np.float32]
 
@@ -38,7 +38,9 @@ class ZerothOrderWork:
     samples: int
     epsilon: float
 
-    def train(self, module: Any, batches: Any, start: Vector, round: int, rng: np.random.Generator, state: Any) -> Work:
+    def train(
+        self, module: Any, batches: Any, start: Vector, round: int, rng: np.random.Generator, state: Any
+    ) -> LocalTrainingResult:
         """Take one zeroth-order step per batch. Return the estimated slope along each random direction, to be sent."""
         import torch
 
@@ -59,7 +61,7 @@ class ZerothOrderWork:
                     step += slopes[-1] * z
                 local -= np.float32(batches.lr / self.samples) * step
         metrics = {"loss": float(np.mean(losses))} if losses else {}
-        return Work(scalars=np.array(slopes, np.float32), metrics=metrics)
+        return LocalTrainingResult(scalars=np.array(slopes, np.float32), metrics=metrics)
 
     def restore(self, scalars: Vector, start: Vector, lr: float, rng: np.random.Generator) -> Vector:
         """Rebuild a client's update from the slopes that it sent, by drawing the same random directions again."""
@@ -70,23 +72,23 @@ class ZerothOrderWork:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ZerothOrder(ClientWork):
+class ZerothOrder(TrainingMethod):
     """Zeroth-order training: clients send one loss difference for each of `client.samples` random directions."""
 
     name: Literal["zeroth_order"] = "zeroth_order"
-    takes: ClassVar[tuple[str, ...]] = ("samples", "epsilon")
-    restores: ClassVar[bool] = True
-    batches: ClassVar[int] = 1
+    extra_keys: ClassVar[tuple[str, ...]] = ("samples", "epsilon")
+    sends_scalars: ClassVar[bool] = True
+    default_steps: ClassVar[int] = 1
 
     def build(self, folder: str, client: Any) -> ZerothOrderWork:
         """Create zeroth-order training from `client.samples` (default 8) and `client.epsilon` (default 0.001)."""
         return ZerothOrderWork(client.samples or 8, client.epsilon or 1e-3)
 
-    def scalars(self, client: Any) -> int:
+    def count_scalars(self, client: Any) -> int:
         """Return the number of scalars that a client sends per round: `client.samples` for each local step."""
         return (client.samples or 8) * (client.local_steps or 1)
 
-    def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
         """Reject `local_epochs`, because the number of scalars sent would depend on the size of the client's data."""
         if client.local_epochs is not None:
             yield "local_epochs", "zeroth_order sends scalars for a fixed number of batches; use local_steps instead"

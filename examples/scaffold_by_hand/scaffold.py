@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim import Work
+from fedsim import LocalTrainingResult
 from fedsim.core import Cohort, LinearSum, Population, Rule
-from fedsim.core.client_hooks import Order
+from fedsim.core.client_hooks import ClientInstructions
 
 
 class Client:
@@ -21,7 +21,7 @@ class Client:
     the global model x. It then sets c_i <- c_i - c + (x - w) / (K lr).
     """
 
-    def train(self, module, batches, start, round, rng, state, shared) -> Work:
+    def train(self, module, batches, start, round, rng, state, shared) -> LocalTrainingResult:
         """Train one client. `state` is its control variate, and `shared["c"]` is the server's control variate."""
         (weight,) = module.parameters()
         server = torch.from_numpy(shared["c"]).to(weight.device)
@@ -33,7 +33,7 @@ class Client:
                 weight -= batches.lr * (gradient + server - own)
         delta = weight.detach() - torch.from_numpy(start).to(weight.device)
         renewed = own - server - delta / (len(batches) * batches.lr)
-        return Work(delta, {"loss": loss.item()}, renewed)
+        return LocalTrainingResult(delta, {"loss": loss.item()}, renewed)
 
 
 @dataclass(frozen=True)
@@ -62,9 +62,9 @@ class Server(Rule):
         """Return the initial server state, with a control variate of zero."""
         return State(np.zeros(len(params)), population)
 
-    def order(self, state: State, cohort: Cohort) -> Order:
+    def build_instructions(self, state: State, cohort: Cohort) -> ClientInstructions:
         """Send the server's control variate to all participants."""
-        return Order(shared={"c": state.control})
+        return ClientInstructions(shared={"c": state.control})
 
     def ask(self, state: State, cohort: Cohort) -> Mapping[str, LinearSum]:
         """Request the sum of the participants' updates."""

@@ -10,44 +10,44 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import func, select
 
-from fedsim.analysis.frames import find_complete_store, open_for_reading, read_rounds_csv
+from fedsim.analysis.frames import find_up_to_date_store, open_for_reading, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
 
-VECTOR = "participants"
-MOST_BYTES = 32_000_000
-MOST_ROUNDS = 10_000
+PARTICIPANTS_VECTOR = "participants"
+MAX_QUERY_BYTES = 32_000_000
+MAX_QUERY_ROUNDS = 10_000
 """Limits for one query. A longer run is subsampled: only every k-th round is read."""
 
 
 @dataclass(frozen=True)
-class AttendanceRecord:
+class ParticipationRecord:
     """Which clients took part in which rounds, as a sparse list of (round, client) pairs.
 
     Attributes
     ----------
     rounds : (T,) the rounds that were read.
     stride : the distance between these rounds.
-    places, clients : for each participation, its index into `rounds` and the client id.
+    round_indices, clients : for each participation, its index into `rounds` and the client id.
     """
 
     rounds: npt.NDArray[np.int64]
     stride: int
-    places: npt.NDArray[np.int64]
+    round_indices: npt.NDArray[np.int64]
     clients: npt.NDArray[np.int64]
 
 
-def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> AttendanceRecord:
+def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> ParticipationRecord:
     """Read from the results database which clients took part in the rounds `first` to `last` of a run."""
     blobs = schema.blobs.c
-    within = (blobs.run == run) & (blobs.name == VECTOR) & (blobs.round >= first) & (blobs.round <= last)
+    within = (blobs.run == run) & (blobs.name == PARTICIPANTS_VECTOR) & (blobs.round >= first) & (blobs.round <= last)
     sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0), func.min(blobs.round))
     query = select(blobs.round, blobs.dtype, blobs.data).where(within)
     with store.reading() as connection:
         count, size, begin = connection.execute(sizes.where(within)).one()
-        stride = max(1, -(-int(size) // MOST_BYTES), -(-int(count) // MOST_ROUNDS))
+        stride = max(1, -(-int(size) // MAX_QUERY_BYTES), -(-int(count) // MAX_QUERY_ROUNDS))
         if stride > 1:
             query = query.where((blobs.round - begin) % stride == 0)
         rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
@@ -56,10 +56,10 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
     round_indices = np.repeat(np.arange(len(rows)), [len(ids) for ids in cohorts])
     clients = np.concatenate([np.zeros(0, np.int64), *cohorts])
     is_valid = (clients >= 0) & (clients < num_clients)
-    return AttendanceRecord(rounds, stride, round_indices[is_valid], clients[is_valid])
+    return ParticipationRecord(rounds, stride, round_indices[is_valid], clients[is_valid])
 
 
-def compute_block_rates(
+def compute_participation_grid(
     store: Store, run: str, num_clients: int, *, first: int, last: int, rows: int, columns: int
 ) -> dict[str, Any]:
     """Return a run's participation rates on a coarse grid of client ranges by round ranges, for a heat map.
@@ -75,7 +75,7 @@ def compute_block_rates(
     client_edges = np.array([num_clients * k // num_rows for k in range(num_rows + 1)], np.int64)
     round_edges = np.array([count * k // num_columns for k in range(num_columns + 1)], np.int64)
     row = np.searchsorted(client_edges, record.clients, side="right") - 1
-    column = np.searchsorted(round_edges, record.places, side="right") - 1
+    column = np.searchsorted(round_edges, record.round_indices, side="right") - 1
     hits = np.bincount(row * num_columns + column, minlength=num_rows * num_columns).reshape(num_rows, num_columns)
     cells = np.diff(client_edges)[:, None].astype(np.float64) * np.diff(round_edges)[None, :]
     ends = np.append(record.rounds, record.rounds[-1] + record.stride)
@@ -87,12 +87,12 @@ def compute_block_rates(
     }
 
 
-def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
+def summarize_clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
     """Return the participation count, last round and failure count of `limit` clients, starting at id `offset`."""
     record = read_participants(store, run, num_clients, 1, 2**53)
     page = range(offset, min(num_clients, offset + limit))
     in_page = (record.clients >= offset) & (record.clients < offset + len(page))
-    which, when = record.clients[in_page] - offset, record.rounds[record.places[in_page]]
+    which, when = record.clients[in_page] - offset, record.rounds[record.round_indices[in_page]]
     counts = np.bincount(which, minlength=len(page))
     latest = np.zeros(len(page), np.int64)
     np.maximum.at(latest, which, when)
@@ -139,9 +139,9 @@ def _hash_participants(run: RunResult, last: int) -> str:
     """Return a hash of the participants of rounds 1..last, or an empty string if the store is unavailable."""
     blobs, digest = schema.blobs.c, sha256()
     query = select(blobs.round, blobs.data).where(
-        blobs.run == run.summary["run"], blobs.name == VECTOR, blobs.round <= last
+        blobs.run == run.summary["run"], blobs.name == PARTICIPANTS_VECTOR, blobs.round <= last
     )
-    address = find_complete_store(run.folder, run.summary)
+    address = find_up_to_date_store(run.folder, run.summary)
     if address is None:
         return ""
     try:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.paired import LEVEL, t_quantile
+from fedsim.analysis.paired import CONFIDENCE_LEVEL, t_quantile
 
 Vector = npt.NDArray[np.float64]
 Rounds = npt.NDArray[np.int64]
@@ -33,7 +33,7 @@ class ConfidenceBand:
         return replace(self, low=low, high=high)
 
 
-def align_series(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> tuple[Rounds, Vector]:
+def align_series(series: Sequence[tuple[Rounds, Vector]], *, is_finished: bool = True) -> tuple[Rounds, Vector]:
     """Put the metric curves of several seeds on one common list of rounds. Returns rounds (T,) and values (seeds, T).
 
     Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
@@ -48,20 +48,20 @@ def align_series(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True)
     for row, (seed_rounds, measured) in zip(values, series, strict=True):
         # `row` is a view, so this writes into `values`.
         row[:] = np.concatenate([[np.nan], measured])[np.searchsorted(seed_rounds, rounds, side="right")]
-        if not ended:
+        if not is_finished:
             row[rounds > max(seed_rounds, default=0)] = np.nan
     return rounds, values
 
 
-def downsample_by_mean(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector]:
+def downsample_by_mean(rounds: Rounds, values: Vector, max_points: int) -> tuple[Vector, Vector]:
     """Downsample rounds (T,) and values (seeds, T) by averaging them over at most `max_points` bins.
 
     >>> downsample_by_mean(np.array([1, 2, 3, 4]), np.array([[1.0, 3.0, 5.0, np.nan]]), 2)[1].tolist()
     [[2.0, 5.0]]
     """
-    if len(rounds) <= places:
+    if len(rounds) <= max_points:
         return rounds.astype(np.float64), values
-    starts = np.linspace(0, len(rounds), places + 1).astype(int)[:-1]
+    starts = np.linspace(0, len(rounds), max_points + 1).astype(int)[:-1]
     finite = np.isfinite(values)
     counts = np.add.reduceat(finite, starts, axis=1, dtype=np.int64)
     sums = np.add.reduceat(np.where(finite, values, 0.0), starts, axis=1)
@@ -70,7 +70,11 @@ def downsample_by_mean(rounds: Rounds, values: Vector, places: int) -> tuple[Vec
 
 
 def compute_band(
-    series: Sequence[tuple[Rounds, Vector]], *, places: int | None = None, level: float = LEVEL, ended: bool = True
+    series: Sequence[tuple[Rounds, Vector]],
+    *,
+    max_points: int | None = None,
+    level: float = CONFIDENCE_LEVEL,
+    is_finished: bool = True,
 ) -> ConfidenceBand:
     """Return the mean curve and its confidence band, given one (rounds, values) pair of arrays per seed.
 
@@ -82,8 +86,10 @@ def compute_band(
     >>> found.mean.tolist(), found.high.round(3).tolist()   # round 0: s = sqrt 2, t(1) = 12.706, half = 12.706
     ([2.0, 1.0], [14.706, 1.0])
     """
-    rounds, values = align_series(series, ended=ended)
-    middles, values = downsample_by_mean(rounds, values, places) if places else (rounds.astype(np.float64), values)
+    rounds, values = align_series(series, is_finished=is_finished)
+    middles, values = (
+        downsample_by_mean(rounds, values, max_points) if max_points else (rounds.astype(np.float64), values)
+    )
     finite = np.isfinite(values)
     count = finite.sum(axis=0)
     middles, values, finite, count = (array[..., count > 0] for array in (middles, values, finite, count))

@@ -13,20 +13,26 @@ from math import nan
 import numpy as np
 
 from fedsim.analysis.bands import ConfidenceBand, Vector, compute_band
-from fedsim.analysis.curves.x_axis import TIME, UPDATES, Measured, accumulate_x_values, find_source
+from fedsim.analysis.curves.x_axis import (
+    TIME_AXIS,
+    UPDATES_AXIS,
+    MetricSeries,
+    accumulate_x_values,
+    get_metric_for_axis,
+)
 from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.paired import adjust_by_holm, paired_difference, t_interval
 from fedsim.analysis.tables import TextTable, format_difference, format_number, format_with_interval
 from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, higher_is_better
 
-SOURCES = (find_source(TIME), find_source(UPDATES))
+BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
 """The stored metrics from which simulated time and the number of client updates are computed."""
-POINTS = 101
+CURVE_POINTS = 101
 """The number of positions at which a curve is drawn."""
-UNLIKE_LENGTHS = 2
+MAX_ROUNDS_RATIO = 2
 """If the runs' numbers of rounds differ by more than this factor, the x axis shows simulated time instead of rounds."""
-Reader = Callable[[str, str], Mapping[int, Measured]]
-WORDS = {TIME: "simulated seconds", UPDATES: "client updates"}
+SeriesReader = Callable[[str, str], Mapping[int, MetricSeries]]
+AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
 
 @dataclass(frozen=True)
@@ -56,23 +62,25 @@ class BudgetCurves:
     def build_panel(self, target: float | None = None) -> Panel:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
         curves = {label: self._average(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
-        return Panel(f"{get_display_name(self.metric)} over {WORDS[self.axis]}", curves, self.metric, target, self.axis)
+        return Panel(
+            f"{get_display_name(self.metric)} over {AXIS_LABELS[self.axis]}", curves, self.metric, target, self.axis
+        )
 
     def _average(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
-        x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), POINTS)
-        band = compute_band([(np.arange(POINTS), np.interp(x_values, spent, values)) for spent, values in runs])
+        x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
+        band = compute_band([(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs])
         return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
             *get_metric_bounds(self.metric)
         )
 
-    def tabulate_values(self, baseline: str) -> TextTable:
+    def tabulate_at_equal_budget(self, baseline: str) -> TextTable:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.common_budget
         name, direction = get_display_name(self.metric), describe_direction(self.metric)
-        title = f"{name} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction})"
+        title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
-    def tabulate_costs(self, baseline: str, target: float) -> TextTable:
+    def tabulate_cost_to_target(self, baseline: str, target: float) -> TextTable:
         """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
         higher = higher_is_better(self.metric)
 
@@ -81,7 +89,9 @@ class BudgetCurves:
             return float(reached[0]) if len(reached) else nan
 
         goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
-        return self._tabulate(f"{WORDS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost)
+        return self._tabulate(
+            f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
+        )
 
     def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
@@ -102,7 +112,7 @@ class BudgetCurves:
         return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 
 
-def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[BudgetCurves]:
+def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[BudgetCurves]:
     """Return a metric's curves over simulated time and over client updates.
 
     Parameters
@@ -116,10 +126,10 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
     One entry per x axis. The list is empty unless every run simulates time.
     """
     curves = []
-    for axis in (TIME, UPDATES):
+    for axis in (TIME_AXIS, UPDATES_AXIS):
         runs: dict[str, dict[int, tuple[Vector, Vector]]] = {}
         for label in labels:
-            measured, spent = read(metric, label), read(find_source(axis), label)
+            measured, spent = read(metric, label), read(get_metric_for_axis(axis), label)
             if not measured.keys() <= spent.keys():
                 return []
             runs[label] = {
@@ -131,8 +141,8 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
     return curves
 
 
-def arrange_panels(
-    panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: Reader, labels: list[str]
+def add_budget_panels(
+    panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: SeriesReader, labels: list[str]
 ) -> list[Panel | ForestPlot]:
     """Add plots against simulated time and against client updates to a figure's plots against rounds.
 
@@ -145,11 +155,13 @@ def arrange_panels(
     target = next((panel.target for panel in panels if isinstance(panel, Panel) and panel.metric == main), None)
     added: list[Panel | ForestPlot] = [curves.build_panel(target) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
-    if max(lengths) <= UNLIKE_LENGTHS * min(lengths):
+    if max(lengths) <= MAX_ROUNDS_RATIO * min(lengths):
         return panels + added
     for panel in panels:
-        if not isinstance(panel, Panel) or panel.over != "round":
+        if not isinstance(panel, Panel) or panel.x_axis != "round":
             added.append(panel)
         elif panel.metric != main:
-            added += [curves.build_panel(panel.target) for curves in place_on_budgets(panel.metric, labels, read)[:1]]
+            added += [
+                curves.build_panel(panel.target) for curves in build_budget_curves(panel.metric, labels, read)[:1]
+            ]
     return added

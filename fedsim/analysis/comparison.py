@@ -18,30 +18,30 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
-from fedsim.analysis.curves.x_axis import SENT, Measured, plot_against_bytes
+from fedsim.analysis.budgets import BUDGET_METRICS, BudgetCurves, add_budget_panels, build_budget_curves
+from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes
 from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import (
-    LEVEL,
+    CONFIDENCE_LEVEL,
     ConfidenceInterval,
     PairedDifference,
     RoundsToTarget,
     adjust_by_holm,
     compute_median_rounds,
     compute_rounds_difference,
-    log_rank,
+    log_rank_p_value,
     paired_difference,
     rounds_to_target,
     t_interval,
 )
 from fedsim.analysis.per_client import (
     build_client_panels,
-    find_stand_in,
-    put_personal_first,
+    get_global_model_metric,
+    is_metric_of_untrained_model,
     read_final_scores,
-    scores_untrained,
+    sort_personal_metrics_first,
 )
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import (
@@ -53,8 +53,8 @@ from fedsim.analysis.tables import (
     make_scrollable,
 )
 from fedsim.analysis.tuned import Tuning
-from fedsim.core.config.plain import plain_value
-from fedsim.metrics.metric import Better
+from fedsim.core.config.plain import serialize_config_value
+from fedsim.metrics.metric import MetricDirection
 from fedsim.metrics.registry import (
     describe_direction,
     get_display_name,
@@ -77,7 +77,7 @@ class Measure:
 
     name: str
     metric: str
-    per_round: bool = False
+    is_mean_over_rounds: bool = False
 
     @property
     def title(self) -> str:
@@ -85,19 +85,26 @@ class Measure:
         return get_display_name(self.metric)
 
     @property
-    def better(self) -> Better | None:
+    def better_direction(self) -> MetricDirection | None:
         """Which values of the metric are better: "higher", "lower", or None if neither are."""
         return get_metric_or_placeholder(self.metric).better
 
 
-LAST = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
-OVER_ROUNDS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
+FINAL_VALUE_METRICS = (
+    "test_accuracy",
+    "node_accuracy_mean",
+    "test_loss",
+    "node_loss_mean",
+    "distance",
+    "consensus_distance",
+)
+AVERAGED_METRICS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
 """Metrics that are averaged over rounds. A suffix such as `.fedvarp` does not matter."""
-MEASURES = (
-    *(Measure(metric, metric) for metric in LAST),
-    Measure("update_variance", "update_variance", per_round=True),
-    Measure("probe_variance", "probe_variance.this", per_round=True),
-    Measure("probe_bias2", "probe_bias2.this", per_round=True),
+DEFAULT_MEASURES = (
+    *(Measure(metric, metric) for metric in FINAL_VALUE_METRICS),
+    Measure("update_variance", "update_variance", is_mean_over_rounds=True),
+    Measure("probe_variance", "probe_variance.this", is_mean_over_rounds=True),
+    Measure("probe_bias2", "probe_bias2.this", is_mean_over_rounds=True),
     Measure("objective_tv", "objective_tv"),
 )
 
@@ -162,15 +169,15 @@ class Comparison:
     baseline: str
     seeds: tuple[int, ...]
     entries: tuple[ComparedRun, ...]
-    asked: Target | None = None
+    requested_target: Target | None = None
     last: int = 1
-    marks: Mapping[str, str] = field(default_factory=dict)
-    also: tuple[str, ...] = ()
+    difference_notes: Mapping[str, str] = field(default_factory=dict)
+    extra_metrics: tuple[str, ...] = ()
     tuning: Tuning | None = None
 
-    def shown(self, label: str) -> str:
+    def format_label(self, label: str) -> str:
         """Return a strategy's label for tables, with a note such as "[different data]" if its setting differs."""
-        return f"{label} [{self.marks[label]}]" if label in self.marks else label
+        return f"{label} [{self.difference_notes[label]}]" if label in self.difference_notes else label
 
     @property
     def labels(self) -> list[str]:
@@ -183,9 +190,9 @@ class Comparison:
         return [entry for entry in self.entries if entry.outcome.exit_code]
 
     @property
-    def anew(self) -> tuple[str, ...]:
+    def rerun_reasons(self) -> tuple[str, ...]:
         """The reasons why earlier runs were trained again instead of reused, such as a changed input file."""
-        return tuple(dict.fromkeys(entry.outcome.anew for entry in self.entries if entry.outcome.anew))
+        return tuple(dict.fromkeys(entry.outcome.rerun_reason for entry in self.entries if entry.outcome.rerun_reason))
 
     @property
     def exit_code(self) -> int:
@@ -205,11 +212,11 @@ class Comparison:
     @cached_property
     def _stored_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """The (rounds, values) arrays of the compared metrics, by (metric, strategy label) and then by seed."""
-        wanted = {*SENT, *SOURCES, *(measure.metric for measure in self._candidate_measures)} | (
-            {self.asked.metric} if self.asked else set()
+        wanted = {*TRAFFIC_METRICS, *BUDGET_METRICS, *(measure.metric for measure in self._candidate_measures)} | (
+            {self.requested_target.metric} if self.requested_target else set()
         )
         series: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
-        frame = self._read_frame(sorted({*wanted, *map(find_stand_in, wanted)}))
+        frame = self._read_frame(sorted({*wanted, *map(get_global_model_metric, wanted)}))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
             metric, label, seed = map(str, key)
             series.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
@@ -222,28 +229,34 @@ class Comparison:
         for metric in wanted:
             for label in self.labels:
                 # Without personal models, each client's model is the global one.
-                if (metric, label) not in series and (find_stand_in(metric), label) in series:
-                    series[metric, label] = series[find_stand_in(metric), label]
-        untrained = {(m, e.label) for e in self.entries for m in wanted if scores_untrained(m, e.outcome.summary)}
+                if (metric, label) not in series and (get_global_model_metric(metric), label) in series:
+                    series[metric, label] = series[get_global_model_metric(metric), label]
+        untrained = {
+            (m, e.label) for e in self.entries for m in wanted if is_metric_of_untrained_model(m, e.outcome.summary)
+        }
         return {key: seeds for key, seeds in series.items() if key not in untrained}
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return a metric's (rounds, values) for each seed of a strategy. Failed runs count only if all runs failed."""
         return list((self._read_completed(metric, label) or self._series.get((metric, label), {})).values())
 
-    def _read_completed(self, metric: str, label: str) -> dict[int, Measured]:
+    def _read_completed(self, metric: str, label: str) -> dict[int, MetricSeries]:
         failed = {entry.seed for entry in self.failed if entry.label == label}
         return {seed: series for seed, series in self._series.get((metric, label), {}).items() if seed not in failed}
 
     @cached_property
-    def budgets(self) -> list[BudgetCurves]:
+    def budget_curves(self) -> list[BudgetCurves]:
         """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
-        main = [measure.metric for measure in self.measures if measure.better is not None and not measure.per_round][:1]
-        main = main if self.asked is None else [self.asked.metric]
-        return [curves for metric in main for curves in place_on_budgets(metric, self.labels, self._read_completed)]
+        main = [
+            measure.metric
+            for measure in self.measures
+            if measure.better_direction is not None and not measure.is_mean_over_rounds
+        ][:1]
+        main = main if self.requested_target is None else [self.requested_target.metric]
+        return [curves for metric in main for curves in build_budget_curves(metric, self.labels, self._read_completed)]
 
     @cached_property
-    def lost(self) -> list[ComparedRun]:
+    def runs_missing_from_database(self) -> list[ComparedRun]:
         """The runs that are missing from the results database.
 
         Their metrics are read from rounds.csv, which lacks round 0 and the estimates of bias and variance.
@@ -267,17 +280,19 @@ class Comparison:
     def _candidate_measures(self) -> list[Measure]:
         """The metrics to compare if the runs report them: accuracy, task metrics, requested ones, other defaults."""
         task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
-        extra = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
-        named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *extra)]
-        measures = {measure.metric: measure for measure in (*MEASURES[:1], *named, *MEASURES[1:])}
-        return [measures[metric] for metric in put_personal_first(measures)]
+        extra = [
+            name for name in self.extra_metrics if name not in {*task_metrics, *(m.name for m in DEFAULT_MEASURES)}
+        ]
+        named = [Measure(name, name, name.partition(".")[0] in AVERAGED_METRICS) for name in (*task_metrics, *extra)]
+        measures = {measure.metric: measure for measure in (*DEFAULT_MEASURES[:1], *named, *DEFAULT_MEASURES[1:])}
+        return [measures[metric] for metric in sort_personal_metrics_first(measures)]
 
     def values(self, measure: Measure, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
         series = self._read_completed(measure.metric, label)
         return [self._reduce_series(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
 
-    def values_at(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
+    def get_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
 
         The value is NaN for a run that failed or was not evaluated in that round.
@@ -293,10 +308,10 @@ class Comparison:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
-        selected = trained if measure.per_round else trained[-self.last :]
+        selected = trained if measure.is_mean_over_rounds else trained[-self.last :]
         return float(np.mean(selected)) if len(selected) else nan
 
-    def averaged(self, measure: Measure) -> int:
+    def count_averaged_evaluations(self, measure: Measure) -> int:
         """Return how many of the last evaluations are averaged into a final value: `last`, or fewer in a short run."""
         completed = (
             (self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code
@@ -326,17 +341,17 @@ class Comparison:
         The automatic target lies 95% of the way from the initial value to the best final mean. A metric is skipped if a
         run already starts at that level. The result is None if no metric qualifies.
         """
-        if self.asked is not None:
-            return self.asked
+        if self.requested_target is not None:
+            return self.requested_target
         for measure in self.measures:
-            if measure.per_round or measure.name == "objective_tv" or measure.better is None:
+            if measure.is_mean_over_rounds or measure.name == "objective_tv" or measure.better_direction is None:
                 continue
             final_means = [summary.interval.mean for summary in self.summaries[measure.name].values()]
             final_means = [value for value in final_means if np.isfinite(value)]
             curves = [curve for label in self.labels for curve in self.series(measure.metric, label)]
-            first = [values[0] for rounds, values in curves if rounds[0] == 0 or not self.lost]
+            first = [values[0] for rounds, values in curves if rounds[0] == 0 or not self.runs_missing_from_database]
             if final_means and first and np.isfinite(first).all():
-                higher, start = measure.better == "higher", float(np.mean(first))
+                higher, start = measure.better_direction == "higher", float(np.mean(first))
                 improvement = (max(final_means) if higher else min(final_means)) - start
                 level = start + 0.95 * improvement
                 if improvement and (level > max(first) if higher else level < min(first)):
@@ -344,7 +359,7 @@ class Comparison:
         return None
 
     @cached_property
-    def reached(self) -> dict[str, list[RoundsToTarget]]:
+    def rounds_to_target(self) -> dict[str, list[RoundsToTarget]]:
         """For each strategy and seed, the first round in which the metric reached the target value.
 
         A run that never reached the target is marked as `censored` at its last round. If it failed or stopped early, it
@@ -362,23 +377,23 @@ class Comparison:
         for label in self.labels:
             series = self._series.get((metric, label), {})
             for seed in self.seeds:
-                first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher=higher)
+                first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
                 by_label.setdefault(label, []).append(
                     RoundsToTarget(horizon, censored=True) if is_cut_short else first_round
                 )
         return by_label
 
-    def saved(self, label: str) -> PairedDifference:
+    def compute_rounds_difference(self, label: str) -> PairedDifference:
         """Return how many more rounds than the baseline a strategy needs to reach the target value, paired by seed.
 
         The result is NaN if a run missed the target.
         """
-        return compute_rounds_difference(self.reached[label], self.reached[self.baseline])
+        return compute_rounds_difference(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
 
-    def reached_p(self, label: str) -> float:
+    def compute_log_rank_p_value(self, label: str) -> float:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
-        return log_rank(self.reached[label], self.reached[self.baseline])
+        return log_rank_p_value(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
 
     @cached_property
     def table(self) -> pd.DataFrame:
@@ -399,24 +414,24 @@ class Comparison:
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
-                median = compute_median_rounds(self.reached[label])
+                median = compute_median_rounds(self.rounds_to_target[label])
                 row["rounds_to_target"] = median.round
                 row["rounds_to_target_censored"] = median.censored
-                row["reached"] = sum(not run.censored for run in self.reached[label])
+                row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
-                    row |= _build_interval_columns("rounds_to_target_difference", self.saved(label))
-                    row["rounds_to_target_p_logrank"] = self.reached_p(label)
+                    row |= _build_interval_columns("rounds_to_target_difference", self.compute_rounds_difference(label))
+                    row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
         return pd.DataFrame(rows).set_index("strategy")
 
-    def curves(self, metric: str, places: int = 100) -> dict[str, ConfidenceBand]:
+    def curves(self, metric: str, max_points: int = 100) -> dict[str, ConfidenceBand]:
         """Return each strategy's curve of `metric` as a mean over seeds with a confidence band.
 
         A curve has at most `max_points` points. The bands are clipped to the range of the metric.
         """
         bounds = get_metric_bounds(metric)
         bands = {
-            label: compute_band(self.series(metric, label), places=places).clip_to_range(*bounds)
+            label: compute_band(self.series(metric, label), max_points=max_points).clip_to_range(*bounds)
             for label in self.labels
         }
         return {label: curve for label, curve in bands.items() if len(curve.rounds)}
@@ -439,13 +454,15 @@ class Comparison:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
             if any(difference.count for difference in rows.values()):
                 panels.insert(2, ForestPlot(f"{titles[name].title}: paired difference to {self.baseline}", rows))
-            sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
+            sent = {
+                label: next(filter(None, (self.series(m, label) for m in TRAFFIC_METRICS)), []) for label in self.labels
+            }
             bytes_panel = plot_against_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
             panels += [] if bytes_panel is None else [bytes_panel]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
-            *arrange_panels(panels, self.budgets, self._read_completed, self.labels),
+            *add_budget_panels(panels, self.budget_curves, self._read_completed, self.labels),
             *staleness,
             *self._build_client_panels(),
         ]
@@ -492,15 +509,21 @@ class Comparison:
             }
             strategy: dict[str, Any] = {
                 "label": label,
-                **({"mark": self.marks[label]} if label in self.marks else {}),
-                "options": plain_value(rule),
+                **({"mark": self.difference_notes[label]} if label in self.difference_notes else {}),
+                "options": serialize_config_value(rule),
                 "measures": measures,
                 "runs": runs,
             }
             if self.target is not None:
-                strategy["rounds_to_target"] = [asdict(run) for run in self.reached[label]]
+                strategy["rounds_to_target"] = [asdict(run) for run in self.rounds_to_target[label]]
             strategies.append(strategy)
-        header = {"name": self.name, "baseline": self.baseline, "seeds": self.seeds, "level": LEVEL, "last": self.last}
+        header = {
+            "name": self.name,
+            "baseline": self.baseline,
+            "seeds": self.seeds,
+            "level": CONFIDENCE_LEVEL,
+            "last": self.last,
+        }
         target = None if self.target is None else asdict(self.target)
         tuning = {} if self.tuning is None else {"tuning": self.tuning.as_json()}
         return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
@@ -524,35 +547,37 @@ def list_budget_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
     The tables give the metric after equal time or equally many updates, and the time or updates needed for the target.
     """
     tables, target = [], comparison.target
-    for curves in comparison.budgets:
-        tables.append((curves.metric, curves.tabulate_values(comparison.baseline)))
+    for curves in comparison.budget_curves:
+        tables.append((curves.metric, curves.tabulate_at_equal_budget(comparison.baseline)))
         if target is not None and target.metric == curves.metric:
-            tables.append((curves.metric, curves.tabulate_costs(comparison.baseline, target.value)))
+            tables.append((curves.metric, curves.tabulate_cost_to_target(comparison.baseline, target.value)))
     return tables
 
 
-def build_remarks_table(comparison: Comparison) -> TextTable | None:
+def build_problem_runs_table(comparison: Comparison) -> TextTable | None:
     """Return a table of the runs that failed, had no participants or are missing from the database, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
     empty = ((e, e.outcome.summary.get("empty")) for e in comparison.entries)
     rows += [(entry.label, str(entry.seed), str(reason)) for entry, reason in empty if reason]
     missing_note = "missing from the results database, so probes and round 0 are unavailable; rerun it with --overwrite"
-    rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.lost]
+    rows += [(entry.label, str(entry.seed), missing_note) for entry in comparison.runs_missing_from_database]
     return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
 def _build_measure_table(comparison: Comparison, index: int) -> TextTable:
     measure = comparison.measures[index]
-    final_note = describe_final_values(comparison.last, comparison.averaged(measure))
+    final_note = describe_final_values(comparison.last, comparison.count_averaged_evaluations(measure))
     mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
-    period = "the whole run" if measure.name == "objective_tv" else mean_note if measure.per_round else final_note
+    period = (
+        "the whole run" if measure.name == "objective_tv" else mean_note if measure.is_mean_over_rounds else final_note
+    )
     rows = []
     summaries, seeds = comparison.summaries[measure.name], len(comparison.seeds)
     # If runs failed, add a column with the seed counts.
     has_missing_seeds = any(summary.interval.count < seeds for summary in summaries.values())
     for label in comparison.labels:
         summary = summaries[label]
-        cells = [comparison.shown(label), format_with_interval(summary.interval)]
+        cells = [comparison.format_label(label), format_with_interval(summary.interval)]
         cells += [f"{summary.interval.count}/{seeds}"] if has_missing_seeds else []
         if summary.difference is None:
             cells += ["baseline", "", ""]
@@ -580,20 +605,20 @@ def _build_target_table(comparison: Comparison) -> TextTable:
     sign = "at least" if higher_is_better(target.metric) else "at most"
     remarks = "; 95 % of the way to the best mean" if target.chosen else ""
     for label in comparison.labels:
-        reached = comparison.reached[label]
+        reached = comparison.rounds_to_target[label]
         count = sum(not run.censored for run in reached)
-        cells = [comparison.shown(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
+        cells = [comparison.format_label(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
         if label == comparison.baseline:
             cells += ["baseline", ""]
         else:
             cells += [
-                format_difference(comparison.saved(label), ".4g"),
-                format_number(comparison.reached_p(label), ".2g"),
+                format_difference(comparison.compute_rounds_difference(label), ".4g"),
+                format_number(comparison.compute_log_rank_p_value(label), ".2g"),
             ]
         rows.append(tuple(cells))
     header = ("", "median", "reached", f"difference to {comparison.baseline}", "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
-    all_runs = [run for runs in comparison.reached.values() for run in runs]
+    all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
     censored, resolution = any(run.censored for run in all_runs), max(run.apart for run in all_runs)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
     name = get_display_name(target.metric)

@@ -5,39 +5,39 @@ from __future__ import annotations
 import json
 
 from fedsim.analysis import paper_figure, paper_table
-from fedsim.analysis.comparison import Comparison, build_remarks_table, build_tables
-from fedsim.analysis.figures import draw
+from fedsim.analysis.comparison import Comparison, build_problem_runs_table, build_tables
+from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import PageSection, page
-from fedsim.analysis.tuned import CSV as TUNING
+from fedsim.analysis.tuned import TUNING_FILE as TUNING
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters
 
-TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
-FIGURE = "comparison.pdf"
-LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
+CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
+PDF_FILE = "comparison.pdf"
+REPORT_LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
 """The libraries needed to write the files. Importing them takes as long as writing, so callers may preload them."""
 
 
-def write(comparison: Comparison) -> None:
+def write_comparison_files(comparison: Comparison) -> None:
     """Write the tables, figures and HTML report of a strategy comparison into its output folder."""
     atomic_write(
-        comparison.folder / TABLE, escape_text_cells(comparison.table.reset_index()).to_csv(index=False).encode()
+        comparison.folder / CSV_FILE, escape_text_cells(comparison.table.reset_index()).to_csv(index=False).encode()
     )
     if comparison.tuning is not None:
         atomic_write(
             comparison.folder / TUNING, escape_text_cells(comparison.tuning.frame).to_csv(index=False).encode()
         )
     content = json.dumps(to_json_types(comparison.as_json()), indent=2, allow_nan=False)
-    atomic_write(comparison.folder / RESULT, f"{content}\n".encode())
+    atomic_write(comparison.folder / JSON_FILE, f"{content}\n".encode())
     title = escape_control_characters(comparison.name)
-    atomic_write(comparison.folder / PICTURE, draw(title, comparison.panels))
-    problems = build_remarks_table(comparison)
+    atomic_write(comparison.folder / PNG_FILE, render_panels_png(title, comparison.panels))
+    problems = build_problem_runs_table(comparison)
     sections = map(PageSection.from_table, [*build_tables(comparison), *([] if problems is None else [problems])])
-    atomic_write(comparison.folder / PAGE, page(comparison.name, comparison.panels, [*sections]).encode())
-    atomic_write(comparison.folder / paper_table.TEX, paper_table.as_tex(comparison).encode())
-    atomic_write(comparison.folder / paper_table.MARKDOWN, paper_table.as_markdown(comparison).encode())
-    atomic_write(comparison.folder / paper_table.CSV, paper_table.as_csv(comparison).encode())
+    atomic_write(comparison.folder / HTML_FILE, page(comparison.name, comparison.panels, [*sections]).encode())
+    atomic_write(comparison.folder / paper_table.TEX_FILE, paper_table.as_tex(comparison).encode())
+    atomic_write(comparison.folder / paper_table.MARKDOWN_FILE, paper_table.as_markdown(comparison).encode())
+    atomic_write(comparison.folder / paper_table.TABLE_CSV_FILE, paper_table.as_csv(comparison).encode())
     if comparison.panels:
-        atomic_write(comparison.folder / FIGURE, paper_figure.render_vector_figure(title, comparison.panels, "pdf"))
+        atomic_write(comparison.folder / PDF_FILE, paper_figure.render_vector_figure(title, comparison.panels, "pdf"))

@@ -17,15 +17,15 @@ from fedsim.analysis.bands import ConfidenceBand
 from fedsim.analysis.paired import PairedDifference
 from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
-from fedsim.system.plot_style import SOFT, STYLE, set_plain_log_ticks
+from fedsim.system.plot_style import AXIS_COLOR, STYLE, set_plain_log_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#2B2B2B", "#8A7B00")
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#2B2B2B", "#8A7B00")
 DASHES = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (6, 1.5, 1, 1.5)), (0, (3, 1)), (0, (8, 2)), "-", (0, (2, 2)))
-GRID = "#E8E8E8"
+GRID_COLOR = "#E8E8E8"
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Panel:
     curves: Mapping[str, ConfidenceBand]
     metric: str
     target: float | None = None
-    over: str = "round"
+    x_axis: str = "round"
 
     @property
     def unit(self) -> str:
@@ -72,7 +72,7 @@ def list_curve_labels(panels: Sequence[Panel | ForestPlot]) -> list[str]:
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
 
 
-def draw(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
+def render_panels_png(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
     """Draw a grid of subplots with a title and a shared legend, and return it as PNG bytes."""
     from matplotlib import rc_context
 
@@ -102,8 +102,7 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
         figure.set_layout_engine("constrained", w_pad=0.13, h_pad=0.12, rect=(0, 0, 1, top))
         figure.text(0.013, 1 - 0.13 / height, title, ha="left", va="top", fontsize=14, fontweight="bold")
         handles = [
-            Line2D([], [], color=COLOURS[k % len(COLOURS)], ls=DASHES[k % len(DASHES)], lw=2)
-            for k in range(len(labels))
+            Line2D([], [], color=COLORS[k % len(COLORS)], ls=DASHES[k % len(DASHES)], lw=2) for k in range(len(labels))
         ]
         figure.legend(
             handles,
@@ -120,7 +119,7 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
             if isinstance(panel, Panel):
                 draw_curves(axes, panel, labels)
             else:
-                draw_forest(axes, panel, labels)
+                draw_forest_plot(axes, panel, labels)
 
 
 def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 1.0) -> None:
@@ -130,7 +129,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     log_floor = panel.log_axis_floor
     for label, curve in panel.curves.items():
         k = labels.index(label)
-        color = COLOURS[k % len(COLOURS)]
+        color = COLORS[k % len(COLORS)]
         # Zero cannot be shown on a log axis.
         mean = np.where(curve.mean > 0, curve.mean, np.nan) if log_floor else curve.mean
         if (curve.count > 1).any():
@@ -141,7 +140,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
             curve.rounds, mean, color=color, ls=DASHES[k % len(DASHES)], lw=1.7 * scale, marker=marker, ms=4 * scale
         )
     if panel.target is not None:
-        axes.axhline(panel.target, color=SOFT, lw=1, ls=":")
+        axes.axhline(panel.target, color=AXIS_COLOR, lw=1, ls=":")
         axes.annotate(
             f"target {panel.target:.10g}",
             (0.012, panel.target),
@@ -153,27 +152,27 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
         )
     if log_floor:
         _set_log_y_axis(axes, panel)
-    axes.set(title=panel.title, xlabel=get_display_name(panel.over), ylabel=panel.unit)
-    if get_metric_or_placeholder(panel.metric).whole and not log_floor:
+    axes.set(title=panel.title, xlabel=get_display_name(panel.x_axis), ylabel=panel.unit)
+    if get_metric_or_placeholder(panel.metric).is_count and not log_floor:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
-    axes.xaxis.set_major_locator(MaxNLocator(integer=panel.over == "round", nbins=7))
-    if panel.over != "round" and get_metric_or_placeholder(panel.over).unit == "bytes":
+    axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7))
+    if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _needs_log_x(panel):
         axes.set_xscale("log", nonpositive="mask")
         set_plain_log_ticks(axes.xaxis)
     axes.margins(x=0.01)
-    axes.grid(axis="y", color=GRID, lw=0.8)
+    axes.grid(axis="y", color=GRID_COLOR, lw=0.8)
     axes.set_axisbelow(True)
 
 
 def _needs_log_x(panel: Panel) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
-    if get_metric_definition(panel.over) is None:  # The axis is a property of the clients, such as p_i.
+    if get_metric_definition(panel.x_axis) is None:  # The axis is a property of the clients, such as p_i.
         starts = [float(curve.rounds[0]) for curve in panel.curves.values() if len(curve.rounds)]
         return max(ends, default=0) > 20 * min(starts, default=0) > 0
-    return panel.over != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
+    return panel.x_axis != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
 
 
 def _set_log_y_axis(axes: Axes, panel: Panel) -> None:
@@ -189,17 +188,17 @@ def _set_log_y_axis(axes: Axes, panel: Panel) -> None:
         axes.yaxis.set_minor_formatter(NullFormatter())
 
 
-def draw_forest(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale: float = 1.0) -> None:
+def draw_forest_plot(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale: float = 1.0) -> None:
     """Draw each strategy's difference to the baseline as a dot with a confidence interval, one per row."""
     from matplotlib.patheffects import withStroke
 
     count = len(panel.rows)
-    axes.axvline(0, color=SOFT, lw=1)
+    axes.axvline(0, color=AXIS_COLOR, lw=1)
     for row, (label, difference) in enumerate(panel.rows.items()):
         k = labels.index(label) if label in labels else row
-        color = COLOURS[k % len(COLOURS)]
+        color = COLORS[k % len(COLORS)]
         axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
-        filled = color if difference.verdict else "white"
+        filled = color if difference.significant_side else "white"
         axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
         axes.annotate(
             label,
@@ -216,5 +215,5 @@ def draw_forest(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale: flo
     axes.spines["left"].set_visible(False)
     axes.set(title=panel.title, xlabel="mean over seeds with 95 % interval; filled: the interval excludes zero")
     axes.margins(x=0.08)
-    axes.grid(axis="x", color=GRID, lw=0.8)
+    axes.grid(axis="x", color=GRID_COLOR, lw=0.8)
     axes.set_axisbelow(True)

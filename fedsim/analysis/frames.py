@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.grouping import RunDescription
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.suggestions import did_you_mean
 
@@ -61,7 +61,7 @@ def load(
         folder = _find_runs_folder(store)
         runs = [str(folder)] if runs is None and folder is not None else runs
     with nullcontext(store) if isinstance(store, Store) else open_for_reading(store) as opened:
-        frame, problems = load_checked(opened, runs, metrics)
+        frame, problems = load_and_check_metrics(opened, runs, metrics)
     for problem in problems:
         warnings.warn(problem, stacklevel=2)
     return frame
@@ -71,7 +71,7 @@ def _find_runs_folder(store: str | Path) -> Path | None:
     """Return `store` as a path if it is the folder of a run or study, and None if it names a whole database."""
     if "://" in str(store):
         return None
-    path = place_of(store)
+    path = resolve_path(store)
     if _is_shared_store_of_study(path):
         return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
@@ -88,7 +88,7 @@ def _is_shared_store_of_study(path: Path) -> bool:
     return path.name == "fedsim.db" and not os.path.exists(path) and any(path.parent.glob("*/summary.json"))
 
 
-def load_checked(
+def load_and_check_metrics(
     store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return the metrics of runs as a DataFrame, and a message for each requested metric that no run has."""
@@ -100,17 +100,21 @@ def load_checked(
         return frame, []
     rows = store.runs()
     known = sorted(
-        {name for row in (rows if runs is None else chosen(rows, runs)) for name in list_metric_names(store, row.run)}
+        {
+            name
+            for row in (rows if runs is None else select_runs(rows, runs))
+            for name in list_metric_names(store, row.run)
+        }
     )
     return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in missing if known]
 
 
-def find_complete_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
+def find_up_to_date_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the path or URL of a run's database, or None if it has none or some metrics are not yet written to it."""
-    from fedsim.metrics.outputs import store_of
-    from fedsim.metrics.spool import SPOOL
+    from fedsim.metrics.outputs import locate_summary_store
+    from fedsim.metrics.spool import SPOOL_FILE
 
-    return None if (folder / SPOOL).exists() else store_of(folder, summary)
+    return None if (folder / SPOOL_FILE).exists() else locate_summary_store(folder, summary)
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
@@ -118,7 +122,7 @@ def load_run(folder: str | Path) -> pd.DataFrame:
     from fedsim.metrics.summary import read_summary
 
     summary = read_summary(folder)
-    store = find_complete_store(Path(folder), summary)
+    store = find_up_to_date_store(Path(folder), summary)
     if store is not None:
         try:
             return load(store, runs=[str(summary["run"])])
@@ -140,7 +144,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
 
     by_store: dict[str, dict[str, Path]] = {}
     for result in runs:
-        address = find_complete_store(result.folder, result.summary) or ""
+        address = find_up_to_date_store(result.folder, result.summary) or ""
         by_store.setdefault(address, {})[str(result.summary["run"])] = result.folder
     frames = []
     for store, folders in by_store.items():
@@ -186,7 +190,7 @@ def open_for_writing(store: str | Path) -> Store:
     return _open_store(url, writes=True)
 
 
-def store_for(arguments: Sequence[str], store: str | None) -> str:
+def choose_store(arguments: Sequence[str], store: str | None) -> str:
     """Choose the results database in which a command looks up the runs named on its command line.
 
     The result is `store` (the `--store` option) if given, else that of the first run folder, else runs/fedsim.db.
@@ -195,7 +199,7 @@ def store_for(arguments: Sequence[str], store: str | None) -> str:
         return store
     for argument in arguments:
         # It may also be a run name that matches an unrelated folder.
-        if argument.strip() and os.path.isdir(place_of(argument)):
+        if argument.strip() and os.path.isdir(resolve_path(argument)):
             address = str(resolve_store(argument))
             if "://" in address or os.path.isfile(address):
                 return address
@@ -204,12 +208,12 @@ def store_for(arguments: Sequence[str], store: str | None) -> str:
 
 def resolve_store(store: str | Path) -> str | Path:
     """Return the file or URL of the results database, given that file or URL, its folder, or a run or study folder."""
-    from fedsim.metrics.outputs import store_of
+    from fedsim.metrics.outputs import locate_summary_store
     from fedsim.metrics.summary import read_summary
 
     if "://" in str(store):
         return store
-    folder = place_of(store)
+    folder = resolve_path(store)
     if _is_shared_store_of_study(folder):
         folder = folder.parent
     if not os.path.isdir(folder):
@@ -219,7 +223,7 @@ def resolve_store(store: str | Path) -> str | Path:
         return inside
     for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
         with suppress(ScenarioError):  # Skip damaged summaries.
-            if recorded := store_of(run_folder, read_summary(run_folder)):
+            if recorded := locate_summary_store(run_folder, read_summary(run_folder)):
                 return recorded
     return beside if beside.exists() else inside
 
@@ -251,7 +255,7 @@ def describe_stored_run(row: RunRow, name: str) -> RunDescription:
     return RunDescription(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
-def chosen(rows: Sequence[RunRow], arguments: Sequence[str], *, moved: bool = True) -> list[RunRow]:
+def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved_folders: bool = True) -> list[RunRow]:
     """Return the runs that the user selected by id, unique id prefix, name (all runs with that name) or folder.
 
     The folder of a comparison or sweep selects all runs in it. With `match_moved_folders`, a folder that was moved or
@@ -265,9 +269,9 @@ def chosen(rows: Sequence[RunRow], arguments: Sequence[str], *, moved: bool = Tr
     for argument in arguments:
         if not argument.strip():  # Usually an unset shell variable. It would be a prefix of every id.
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
-        path = os.path.abspath(place_of(argument))
+        path = os.path.abspath(resolve_path(argument))
         exact = [row for row in rows if argument in (row.run, row.name)] or _list_runs_in_folder(rows, path)
-        exact = exact or (_find_by_summaries(rows, path) if moved else [])
+        exact = exact or (_find_by_summaries(rows, path) if match_moved_folders else [])
         hits = exact or [row for row in rows if row.run.startswith(argument)]
         if not hits:
             latest = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
@@ -315,7 +319,7 @@ def _read_frame(store: Store, runs: Sequence[str] | None, metrics: Sequence[str]
     import pandas as pd
 
     rows = store.runs()
-    ids = None if runs is None else [row.run for row in chosen(rows, runs)]
+    ids = None if runs is None else [row.run for row in select_runs(rows, runs)]
     values = store.values(ids, metrics)
     frame = pd.DataFrame(values, columns=["run", "round", "metric", "value"])
     for column in ("name", "strategy", "seed"):

@@ -10,9 +10,9 @@ from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Protocol
 
-from fedsim.analysis.outcome import GOOD
+from fedsim.analysis.outcome import SUCCESS_STATUSES
 
-NOT_COMPARED = frozenset(
+IGNORED_SECTIONS = frozenset(
     {
         "name",
         "seed",
@@ -29,14 +29,14 @@ NOT_COMPARED = frozenset(
     }
 )
 """Scenario sections that are ignored when runs are grouped."""
-COMPARED_ANYWAY = ("evaluate.personal_epochs", "evaluate.held_out")
+ALWAYS_COMPARED_KEYS = ("evaluate.personal_epochs", "evaluate.held_out")
 """Keys in the ignored sections that still separate groups if set, because they define a method or change training."""
 
-LONGEST, MOST_NODES, DEEPEST = 1_000_000, 20_000, 20
-SECTION = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
+MAX_YAML_LENGTH, MAX_YAML_NODES, MAX_YAML_DEPTH = 1_000_000, 20_000, 20
+SECTION_PATTERN = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
 """Matches a top-level section of a resolved scenario. Most sections repeat across runs, so parsing them is cached."""
-LONGEST_SHARED = 20_000
-LONGEST_KEY = 200
+MAX_CACHED_LENGTH = 20_000
+MAX_KEY_LENGTH = 200
 """The limits above bound the cost of parsing, because the service accepts scenario texts from untrusted senders."""
 
 
@@ -72,20 +72,20 @@ class RunGroup:
     runs: tuple[RunDescription, ...]
 
     @cached_property
-    def results(self) -> dict[int, str]:
+    def successful_run_ids(self) -> dict[int, str]:
         """The id of the latest successful run for each seed. Earlier runs with the same seed are ignored."""
-        return _find_latest_run_per_seed(run for run in self.runs if run.status in GOOD)
+        return _find_latest_run_per_seed(run for run in self.runs if run.status in SUCCESS_STATUSES)
 
     @property
-    def by_seed(self) -> dict[int, str]:
+    def run_id_by_seed(self) -> dict[int, str]:
         """The id of the run to plot for each seed. Unsuccessful runs are used only if no run has succeeded."""
-        return self.results or _find_latest_run_per_seed(self.runs)
+        return self.successful_run_ids or _find_latest_run_per_seed(self.runs)
 
     @property
-    def not_counted(self) -> str:
+    def excluded_runs_note(self) -> str:
         """A count of the runs that the statistics omit, such as "1 failed, 2 superseded". Empty if there are none."""
-        excluded = [run for run in self.runs if run.run not in self.results.values()]
-        counts = Counter("superseded" if run.status in GOOD else run.status for run in excluded)
+        excluded = [run for run in self.runs if run.run not in self.successful_run_ids.values()]
+        counts = Counter("superseded" if run.status in SUCCESS_STATUSES else run.status for run in excluded)
         return ", ".join(f"{count} {status}" for status, count in counts.items())
 
 
@@ -100,7 +100,7 @@ def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
 
 def describe_excluded_runs(groups: Iterable[RunGroup]) -> str:
     """Return a note on the failed, unfinished or repeated runs that the statistics omit, or an empty string."""
-    return "; ".join(f"{group.label}: {group.not_counted}" for group in groups if group.not_counted)
+    return "; ".join(f"{group.label}: {group.excluded_runs_note}" for group in groups if group.excluded_runs_note)
 
 
 def flatten_yaml(scenario: str) -> dict[str, str]:
@@ -109,9 +109,9 @@ def flatten_yaml(scenario: str) -> dict[str, str]:
     >>> flatten_yaml("{rounds: 5, strategy: {name: fedstale, beta: 0.5}}")
     {'rounds': '5', 'strategy.name': 'fedstale', 'strategy.beta': '0.5'}
     """
-    sections = SECTION.findall(scenario)
+    sections = SECTION_PATTERN.findall(scenario)
     if sections and "".join(sections) == scenario:
-        if len(scenario) > LONGEST_SHARED:  # Parsing may stop at a limit, so put long sections last.
+        if len(scenario) > MAX_CACHED_LENGTH:  # Parsing may stop at a limit, so put long sections last.
             return _flatten_yaml("".join(sorted(sections, key=len)))
         parts = [_flatten_section(section) for section in sections]
         if all(parts):
@@ -128,14 +128,14 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
     import yaml
 
     scalars: dict[str, str] = {}
-    if len(scenario) > LONGEST:
+    if len(scenario) > MAX_YAML_LENGTH:
         return scalars
     levels: list[_YamlLevel] = []
     key_length = 0
     try:
         # Parse events instead of nodes, so that no objects are built, aliases are not expanded, and parsing can stop
         # early.
-        for event in islice(yaml.parse(scenario, Loader=yaml.CSafeLoader), 2 * MOST_NODES):
+        for event in islice(yaml.parse(scenario, Loader=yaml.CSafeLoader), 2 * MAX_YAML_NODES):
             if isinstance(event, yaml.CollectionEndEvent):
                 levels.pop()
             elif isinstance(event, yaml.CollectionStartEvent | yaml.ScalarEvent | yaml.AliasEvent):
@@ -143,10 +143,10 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
                 path = levels[-1].next_item_path(scalar) if levels else ""
                 if scalar is None and not isinstance(event, yaml.AliasEvent):
                     levels.append(_YamlLevel(path, isinstance(event, yaml.MappingStartEvent)))
-                elif scalar is not None and path and len(scalars) < MOST_NODES:
+                elif scalar is not None and path and len(scalars) < MAX_YAML_NODES:
                     scalars[path] = scalar
                     key_length += len(path)
-            if len(levels) > DEEPEST or key_length > LONGEST:
+            if len(levels) > MAX_YAML_DEPTH or key_length > MAX_YAML_LENGTH:
                 break
     except (yaml.YAMLError, ValueError):
         return {}
@@ -169,7 +169,7 @@ class _YamlLevel:
         """
         self.count += 1
         if self.mapping and self.count % 2:
-            self.key = scalar if scalar is not None and len(scalar) <= LONGEST_KEY else None
+            self.key = scalar if scalar is not None and len(scalar) <= MAX_KEY_LENGTH else None
             return None
         key = self.key if self.mapping else str(self.count - 1)
         if self.path is None or key is None:
@@ -182,14 +182,16 @@ def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
     >>> made = [RunDescription(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
-    >>> [(group.label, sorted(group.by_seed)) for group in group_by_scenario(made)]
+    >>> [(group.label, sorted(group.run_id_by_seed)) for group in group_by_scenario(made)]
     [('beta=0', [0, 1]), ('beta=1', [0, 1])]
     """
     groups: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
     for run in runs:
-        text = SECTION.sub(lambda match: "" if match[0].partition(":")[0] in NOT_COMPARED else match[0], run.scenario)
+        text = SECTION_PATTERN.sub(
+            lambda match: "" if match[0].partition(":")[0] in IGNORED_SECTIONS else match[0], run.scenario
+        )
         # A long scenario is only partly parsed, so compare its text.
-        key = text if len(text) > LONGEST_SHARED else frozenset(_get_grouping_settings(run).items())
+        key = text if len(text) > MAX_CACHED_LENGTH else frozenset(_get_grouping_settings(run).items())
         groups.setdefault(key, []).append(run)
     labels = _build_group_labels(
         [_get_grouping_settings(members[0]) for members in groups.values()], list(groups.values())
@@ -206,7 +208,7 @@ def _select_compared_keys(scenario: str) -> dict[str, str]:
     return {
         key: value
         for key, value in flatten_yaml(scenario).items()
-        if key.split(".")[0] not in NOT_COMPARED or (key in COMPARED_ANYWAY and value != "null")
+        if key.split(".")[0] not in IGNORED_SECTIONS or (key in ALWAYS_COMPARED_KEYS and value != "null")
     }
 
 

@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from fedsim.analysis.bands import compute_band
 from fedsim.analysis.figures import ForestPlot, Panel, draw_panel_grid
 from fedsim.analysis.tables import TextTable, make_scrollable
-from fedsim.metrics.registry import HEADLINES, format_unit, get_display_name, get_metric_bounds, select_task_metrics
+from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import escape_control_characters
 
@@ -44,7 +44,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     reported = set(rounds["metric"])
     named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
     panels: list[Panel | ForestPlot] = []
-    for metric in dict.fromkeys([*HEADLINES, *named, "train_loss"]):
+    for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
         if metric not in reported:
             continue
         rows = rounds[rounds["metric"] == metric].sort_values("round")

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedsim.metrics.registry import HEADLINES
+from fedsim.metrics.registry import MAIN_METRICS
 
-GOOD = ("completed", "stopped")
+SUCCESS_STATUSES = ("completed", "stopped")
 """The statuses of a successful run."""
 
 
@@ -31,8 +31,8 @@ class RunResult:
     summary: Mapping[str, Any] = field(default_factory=dict, repr=False)
     exit_code: int = 0
     error: str = ""
-    recognised: bool = False
-    anew: str = ""
+    was_reused: bool = False
+    rerun_reason: str = ""
     """Why an earlier result was not reused, for example a changed input file. Empty if there was no such result."""
 
     @property
@@ -42,11 +42,11 @@ class RunResult:
         return final
 
     @property
-    def headlines(self) -> dict[str, float]:
+    def main_metrics(self) -> dict[str, float]:
         """The run's most important final metrics, such as test accuracy and loss, for a one-line summary."""
         # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
         fine_tuned = (name for name in self.final if name.startswith("personal_") and name.endswith("_mean"))
-        names = (*HEADLINES, *fine_tuned) if self.personal_metric is None else (self.personal_metric,)
+        names = (*MAIN_METRICS, *fine_tuned) if self.personal_metric is None else (self.personal_metric,)
         return {name: float(self.final[name]) for name in names if name in self.final}
 
     @property

@@ -18,8 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 Values = Sequence[float] | npt.NDArray[np.float64]
-LEVEL = 0.95
-EXACT_RUNS = 40
+CONFIDENCE_LEVEL = 0.95
+MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
 
@@ -46,12 +46,12 @@ class PairedDifference(ConfidenceInterval):
     p_value: float
 
     @property
-    def verdict(self) -> str:
+    def significant_side(self) -> str:
         """Whether the whole confidence interval is "above" or "below" zero. An empty string if it is neither."""
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
-def t_quantile(count: int, level: float = LEVEL) -> float:
+def t_quantile(count: int, level: float = CONFIDENCE_LEVEL) -> float:
     """Return the half-width of the t interval for `count` values, in standard errors.
 
     >>> round(t_quantile(5), 3)
@@ -62,7 +62,7 @@ def t_quantile(count: int, level: float = LEVEL) -> float:
     return float(stdtrit(count - 1, 0.5 + level / 2)) if count > 1 else nan
 
 
-def t_interval(values: Values, level: float = LEVEL) -> ConfidenceInterval:
+def t_interval(values: Values, level: float = CONFIDENCE_LEVEL) -> ConfidenceInterval:
     """Return the mean of independent values with its Student's t confidence interval. Non-finite values are ignored.
 
     >>> result = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
@@ -81,7 +81,7 @@ def t_interval(values: Values, level: float = LEVEL) -> ConfidenceInterval:
     return ConfidenceInterval(mean, mean - half, mean + half, count)
 
 
-def paired_difference(values: Values, baseline: Values, level: float = LEVEL) -> PairedDifference:
+def paired_difference(values: Values, baseline: Values, level: float = CONFIDENCE_LEVEL) -> PairedDifference:
     """Return the mean of `values - baseline` with its interval and p-value. Both have one entry per seed.
 
     >>> result = paired_difference([11.0, 22.0, 33.0], [10.0, 20.0, 30.0])   # differences 1, 2, 3
@@ -139,7 +139,7 @@ class RoundsToTarget:
     apart: int = 1
 
     @property
-    def earliest(self) -> int:
+    def earliest_possible_round(self) -> int:
         """The earliest round in which the run may have reached the target: the round after the previous evaluation."""
         return self.round - self.apart + 1
 
@@ -147,7 +147,7 @@ class RoundsToTarget:
         return f">{self.round}" if self.censored else str(self.round)
 
 
-def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher: bool) -> RoundsToTarget:
+def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher_is_better: bool) -> RoundsToTarget:
     """Return the first round in which a metric is at least `target`, or at most `target` if lower values are better.
 
     >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.5, higher=True))
@@ -156,7 +156,7 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
     '>20'
     """
     for before, round, value in zip((0, *rounds), rounds, values, strict=False):
-        if value >= target if higher else value <= target:
+        if value >= target if higher_is_better else value <= target:
             return RoundsToTarget(int(round), apart=max(1, int(round - before)))
     return RoundsToTarget(int(rounds[-1]) if len(rounds) else 0, censored=True)
 
@@ -179,36 +179,36 @@ def compute_rounds_difference(
         return paired_difference([], [])
     rounds, baseline_rounds = [run.round for run in runs], [times * run.round for run in baseline]
     observed = paired_difference(rounds, baseline_rounds)
-    lowest = paired_difference([run.earliest for run in runs], baseline_rounds)
-    highest = paired_difference(rounds, [times * run.earliest for run in baseline])
+    lowest = paired_difference([run.earliest_possible_round for run in runs], baseline_rounds)
+    highest = paired_difference(rounds, [times * run.earliest_possible_round for run in baseline])
     may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
     p_value = 1.0 if may_be_zero else (lowest if lowest.mean > 0 else highest).p_value
     return replace(observed, low=lowest.low, high=highest.high, p_value=p_value)
 
 
-def log_rank(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> float:
+def log_rank_p_value(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> float:
     """Return the two-sided p-value of a log-rank permutation test that two strategies reach a target equally soon.
 
     A run that never reached the target is censored at its last round. The result is NaN if there is nothing to compare:
     fewer than two seeds, no run that reached the target, or no round in which both groups were observed.
 
     >>> late = RoundsToTarget(10, censored=True)
-    >>> round(log_rank([RoundsToTarget(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
+    >>> round(log_rank_p_value([RoundsToTarget(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
     0.1
-    >>> log_rank([late, late], [late, late])
+    >>> log_rank_p_value([late, late], [late, late])
     nan
     """
-    return log_rank_z(runs, baseline)[1]
+    return log_rank_test(runs, baseline)[1]
 
 
-def log_rank_z(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
+def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
     """Test whether two strategies reach a target equally soon, with the log-rank test (Mantel 1966).
 
     Returns the statistic z and its permutation p-value. z > 0 means that `runs` reach the target before `baseline`.
 
     >>> late = RoundsToTarget(10, censored=True)
     >>> [
-    ...     round(log_rank_z(*both)[0], 3)
+    ...     round(log_rank_test(*both)[0], 3)
     ...     for both in (([RoundsToTarget(10)] * 2, [late] * 2), ([late] * 2, [RoundsToTarget(10)] * 2))
     ... ]
     [1.732, -1.732]
@@ -242,14 +242,14 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
 
     The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
 
-    The normal approximation is overconfident with few seeds. This count is exact for up to `EXACT_RUNS` runs, and a
+    The normal approximation is overconfident with few seeds. This count is exact for up to `MAX_RUNS_FOR_EXACT_TEST` runs, and a
     seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the same seed
     are positively correlated.
     """
     extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:
         return 1.0
-    if len(scores) > EXACT_RUNS:
+    if len(scores) > MAX_RUNS_FOR_EXACT_TEST:
         generator = np.random.default_rng(0)
         sums = np.concatenate(
             [generator.permuted(np.tile(scores, (1000, 1)), axis=1)[:, :size].sum(axis=1) for _ in range(100)]

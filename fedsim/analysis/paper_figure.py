@@ -11,19 +11,19 @@ from math import ceil
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.analysis.figures import COLOURS, DASHES, ForestPlot, Panel, draw_curves, draw_forest, list_curve_labels
+from fedsim.analysis.figures import COLORS, DASHES, ForestPlot, Panel, draw_curves, draw_forest_plot, list_curve_labels
 from fedsim.system.plot_style import STYLE
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-COLUMN, TEXT, HEIGHT = 3.3, 6.75, 2.1
+COLUMN_WIDTH, TEXT_WIDTH, PANEL_HEIGHT = 3.3, 6.75, 2.1
 """In inches: the column width and text width of a two-column paper, and the height of a panel."""
-LETTER = 0.062
+CHARACTER_WIDTH = 0.062
 """The width of a legend character, in inches."""
-LINE = 28
+LABEL_WRAP_LENGTH = 28
 """Axis labels are wrapped at this many characters."""
-STACKED = 3
+MAX_PANELS_IN_COLUMN = 3
 """The maximum number of panels in one column. More panels use two columns and the full text width."""
 _STYLE: dict[Any, Any] = STYLE | {
     "font.size": 7.5,
@@ -58,20 +58,20 @@ def render_vector_figure(
 
     assert panels, "a figure needs at least one panel"
     labels = list_curve_labels(panels)
-    wide = len(panels) > STACKED if width is None else width == "text"
+    wide = len(panels) > MAX_PANELS_IN_COLUMN if width is None else width == "text"
     columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
     rows = ceil(len(panels) / columns)
-    inches = TEXT if wide else COLUMN
+    inches = TEXT_WIDTH if wide else COLUMN_WIDTH
     legend_columns = max(
-        1, min(8 if wide else 4, len(labels), int(inches / (0.5 + LETTER * max(map(len, labels), default=1))))
+        1, min(8 if wide else 4, len(labels), int(inches / (0.5 + CHARACTER_WIDTH * max(map(len, labels), default=1))))
     )
     legend = 0.15 * ceil(len(labels) / legend_columns) + 0.08
-    height = HEIGHT * rows + legend
+    height = PANEL_HEIGHT * rows + legend
     with rc_context(_STYLE):
         figure = Figure(figsize=(inches, height))
         figure.set_layout_engine("constrained", w_pad=0.03, h_pad=0.04, rect=(0, 0, 1, 1 - legend / height))
         lines = [
-            Line2D([], [], color=COLOURS[k % len(COLOURS)], ls=DASHES[k % len(DASHES)], lw=1.2)
+            Line2D([], [], color=COLORS[k % len(COLORS)], ls=DASHES[k % len(DASHES)], lw=1.2)
             for k in range(len(labels))
         ]
         figure.legend(
@@ -89,8 +89,8 @@ def render_vector_figure(
 def _draw_panel(axes: Axes, panel: Panel | ForestPlot, labels: Sequence[str]) -> None:
     if isinstance(panel, Panel):
         draw_curves(axes, panel, labels, scale=0.7)
-        axes.set_ylabel(fill(f"{panel.title} ({panel.unit})" if panel.unit else panel.title, LINE))
+        axes.set_ylabel(fill(f"{panel.title} ({panel.unit})" if panel.unit else panel.title, LABEL_WRAP_LENGTH))
     else:
-        draw_forest(axes, panel, labels, scale=0.7)
-        axes.set_xlabel(fill(panel.title, 2 * LINE))
+        draw_forest_plot(axes, panel, labels, scale=0.7)
+        axes.set_xlabel(fill(panel.title, 2 * LABEL_WRAP_LENGTH))
     axes.set_title("")

@@ -12,29 +12,29 @@ from math import floor, isfinite, log10
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import LEVEL, ConfidenceInterval, compute_median_rounds, paired_difference
+from fedsim.analysis.paired import CONFIDENCE_LEVEL, ConfidenceInterval, compute_median_rounds, paired_difference
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison, Measure
 
-WIDE = 20
+TITLE_WRAP_LENGTH = 20
 """Column titles in LaTeX are wrapped at this many characters."""
-TEX, MARKDOWN, CSV = "table.tex", "table.md", "table.csv"
+TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
 
 
 @dataclass(frozen=True)
 class TableSyntax:
     """How LaTeX or Markdown writes the parts of a results table: text, powers of ten, plus-minus, bold and arrows."""
 
-    text: Callable[[str], str]
-    power: str
-    value: str
-    interval: str
-    bold: str
-    up: str
-    down: str
+    escape: Callable[[str], str]
+    scientific_format: str
+    number_format: str
+    interval_format: str
+    bold_format: str
+    up_arrow: str
+    down_arrow: str
 
 
 def escape_latex(text: str) -> str:
@@ -104,7 +104,7 @@ def as_csv(comparison: Comparison) -> str:
             row[f"{measure.name}_seeds"] = interval.count
             row[f"{measure.name}_best"] = label == find_significant_winner(comparison, measure)
         if comparison.target is not None:
-            row["rounds_to_target"] = str(compute_median_rounds(comparison.reached[label]))
+            row["rounds_to_target"] = str(compute_median_rounds(comparison.rounds_to_target[label]))
         rows.append(row)
     return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
 
@@ -117,11 +117,11 @@ def find_significant_winner(comparison: Comparison, measure: Measure) -> str | N
     values = {label: comparison.values(measure, label) for label in comparison.labels}
     means = {label: comparison.summaries[measure.name][label].interval.mean for label in comparison.labels}
     means = {label: mean for label, mean in means.items() if isfinite(mean)}
-    if len(means) < 2 or measure.better is None:
+    if len(means) < 2 or measure.better_direction is None:
         return None
-    higher = measure.better == "higher"
+    higher = measure.better_direction == "higher"
     best = (max if higher else min)(means, key=means.__getitem__)
-    sides = {paired_difference(values[best], values[label]).verdict for label in means if label != best}
+    sides = {paired_difference(values[best], values[label]).significant_side for label in means if label != best}
     return best if sides == {"above" if higher else "below"} else None
 
 
@@ -149,11 +149,11 @@ def _format_cell(interval: ConfidenceInterval, bold: bool, syntax: TableSyntax) 
     size = floor(log10(abs(interval.mean))) if interval.mean else 0
     power = size if not -3 <= size <= 5 else 0
     mean, half = format_mean_and_half_width(interval.mean / 10.0**power, interval.half_width / 10.0**power)
-    mean = syntax.bold.format(mean) if bold else mean
-    text = syntax.interval.format(mean, half) if half else mean
+    mean = syntax.bold_format.format(mean) if bold else mean
+    text = syntax.interval_format.format(mean, half) if half else mean
     if power:
-        text = syntax.power.format(f"({text})" if half else text, power)
-    return syntax.value.format(text)
+        text = syntax.scientific_format.format(f"({text})" if half else text, power)
+    return syntax.number_format.format(text)
 
 
 def _format_header(comparison: Comparison, syntax: TableSyntax) -> list[str]:
@@ -161,13 +161,13 @@ def _format_header(comparison: Comparison, syntax: TableSyntax) -> list[str]:
     for measure in comparison.measures:
         unit = format_unit(measure.metric)
         title = f"{measure.title} ({unit})" if unit else measure.title
-        arrow = {"higher": syntax.up, "lower": syntax.down, None: ""}[measure.better]
+        arrow = {"higher": syntax.up_arrow, "lower": syntax.down_arrow, None: ""}[measure.better_direction]
         cells.append(_format_column_title(title, arrow, syntax))
     if comparison.target is not None:
         cells.append(
             _format_column_title(
                 f"rounds to {get_display_name(comparison.target.metric)} {comparison.target.value:.10g}",
-                syntax.down,
+                syntax.down_arrow,
                 syntax,
             )
         )
@@ -176,7 +176,7 @@ def _format_header(comparison: Comparison, syntax: TableSyntax) -> list[str]:
 
 def _format_column_title(title: str, arrow: str, syntax: TableSyntax) -> str:
     """Return the title of a table column with its direction arrow. In LaTeX, long titles are wrapped."""
-    lines = [syntax.text(line) for line in (wrap(title, WIDE) if syntax is _TEX else [title])]
+    lines = [syntax.escape(line) for line in (wrap(title, TITLE_WRAP_LENGTH) if syntax is _TEX else [title])]
     lines[-1] = f"{lines[-1]} {arrow}".rstrip()
     return lines[0] if len(lines) == 1 else "\\shortstack[r]{" + r"\\".join(lines) + "}"
 
@@ -189,11 +189,11 @@ def _build_rows(comparison: Comparison, syntax: TableSyntax) -> list[list[str]]:
             measure.name: comparison.summaries[measure.name][label].interval for measure in comparison.measures
         }
         row = [
-            syntax.text(comparison.shown(label)),
+            syntax.escape(comparison.format_label(label)),
             *(_format_cell(interval, label == winners[name], syntax) for name, interval in intervals.items()),
         ]
         if comparison.target is not None:
-            row.append(syntax.value.format(str(compute_median_rounds(comparison.reached[label]))))
+            row.append(syntax.number_format.format(str(compute_median_rounds(comparison.rounds_to_target[label]))))
         rows.append(row)
     return rows
 
@@ -202,8 +202,8 @@ def _format_caption(comparison: Comparison) -> str:
     name, count = " ".join(comparison.name.split()), len(comparison.seeds)
     failed = f"; {len(comparison.failed)} failed runs are excluded" if comparison.failed else ""
     return (
-        f"{name}: mean ± half the {LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
-        f"{failed}.\nBold: better than every other strategy by the paired t-test over seeds at {1 - LEVEL:.0%}."
+        f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
+        f"{failed}.\nBold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
     )
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import func, select
 
 from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_band
 from fedsim.analysis.figures import Panel
-from fedsim.analysis.frames import find_complete_store, open_for_reading
+from fedsim.analysis.frames import find_up_to_date_store, open_for_reading
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, group_by_absence
@@ -21,31 +21,31 @@ from fedsim.metrics.registry import get_metric_bounds
 from fedsim.store import schema
 from fedsim.store.database import Store
 
-MODELS = {"client": "global model", "personal": "personal model", "last_seen": "model as last seen"}
+MODEL_LABELS = {"client": "global model", "personal": "personal model", "last_seen": "model as last seen"}
 """The legend label of each model that a client can be evaluated with."""
 _DECILES = 10
 
-Points = tuple[Rounds, Vector, Vector]
+CurvePoints = tuple[Rounds, Vector, Vector]
 """One run's curve as three arrays: an integer id for each point, by which seeds are matched, and the x and y values."""
 
 
-def find_stand_in(metric: str) -> str:
+def get_global_model_metric(metric: str) -> str:
     """Return the global model's metric to use for a `personal_` metric when a run has no personal models.
 
-    >>> find_stand_in("personal_accuracy_mean"), find_stand_in("test_loss")
+    >>> get_global_model_metric("personal_accuracy_mean"), get_global_model_metric("test_loss")
     ('client_accuracy_mean', 'test_loss')
     """
     return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
 
 
-def scores_untrained(metric: str, summary: Mapping[str, object]) -> bool:
+def is_metric_of_untrained_model(metric: str, summary: Mapping[str, object]) -> bool:
     """Return whether `metric` evaluates a global model with untrained layers, which only the clients train."""
     evaluation = summary.get("judged")
     incomplete = isinstance(evaluation, Mapping) and evaluation.get("global_model") == "incomplete"
     return incomplete and metric.startswith(("test_", "client_"))
 
 
-def put_personal_first(metrics: Iterable[str]) -> list[str]:
+def sort_personal_metrics_first(metrics: Iterable[str]) -> list[str]:
     """Sort the metrics `personal_*_mean` first, because they are the main result of a personalized run."""
     return sorted(metrics, key=lambda name: not (name.startswith("personal_") and name.endswith("_mean")))
 
@@ -68,25 +68,25 @@ def read_final_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
     """Return the last per-client evaluation of each run that has one, as read from the results database."""
     evaluations = []
     for run in runs:
-        address = find_complete_store(run.folder, run.summary) if "judged" in run.summary else None
+        address = find_up_to_date_store(run.folder, run.summary) if "judged" in run.summary else None
         if address is not None:
             with suppress(ScenarioError), open_for_reading(address) as store:  # The database may be gone.
                 evaluations.append(read_client_scores(store, str(run.summary["run"])))
     return [scores for _, scores in filter(None, evaluations)]
 
 
-def _compute_percentiles(scores: ClientScores, kind: str) -> Points | None:
-    values, percent = scores.values[kind][scores.counted[kind]], np.arange(0, 101, 2)
+def _compute_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:
+    values, percent = scores.values[kind][scores.included[kind]], np.arange(0, 101, 2)
     return (percent, percent.astype(np.float64), np.percentile(values, percent)) if len(values) else None
 
 
-def _average_by_probability(scores: ClientScores, kind: str) -> Points | None:
+def _average_by_probability(scores: ClientScores, kind: str) -> CurvePoints | None:
     if scores.probabilities is None:
         return None
     # As in the metrics, the deciles are always those of the clients that are not held out.
-    trained = np.flatnonzero(scores.counted["client"])
+    trained = np.flatnonzero(scores.included["client"])
     deciles = np.array_split(trained[np.argsort(scores.probabilities[trained], kind="stable")], _DECILES)
-    members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.counted[kind][part]).any()}
+    members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.included[kind][part]).any()}
     x, y = (
         np.array([array[part].mean() for part in members.values()])
         for array in (scores.probabilities, scores.values[kind])
@@ -94,10 +94,10 @@ def _average_by_probability(scores: ClientScores, kind: str) -> Points | None:
     return (np.array([*members]), x, y) if members else None
 
 
-def _average_by_absence(scores: ClientScores, kind: str) -> Points | None:
-    values = scores.get_counted(kind)
-    means = group_by_absence(values, scores.absence)
-    lengths = group_by_absence(np.where(np.isnan(values), np.nan, scores.absence), scores.absence)
+def _average_by_absence(scores: ClientScores, kind: str) -> CurvePoints | None:
+    values = scores.get_included_values(kind)
+    means = group_by_absence(values, scores.rounds_absent)
+    lengths = group_by_absence(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
     if len(means) < 2:
         return None
     return (
@@ -108,19 +108,19 @@ def _average_by_absence(scores: ClientScores, kind: str) -> Points | None:
 
 
 @dataclass(frozen=True)
-class View:
+class ClientScorePlot:
     """One type of plot of per-client scores, such as accuracy against participation probability."""
 
     name: str
     title: str
     axis: str
-    compute: Callable[[ClientScores, str], Points | None]
+    compute: Callable[[ClientScores, str], CurvePoints | None]
 
 
-VIEWS = (
-    View("distribution", "over clients", "percentile of the clients", _compute_percentiles),
-    View("probability", "against p_i", "participation probability (deciles)", _average_by_probability),
-    View("absence", "against absence", "rounds since the client took part", _average_by_absence),
+CLIENT_SCORE_PLOTS = (
+    ClientScorePlot("distribution", "over clients", "percentile of the clients", _compute_percentiles),
+    ClientScorePlot("probability", "against p_i", "participation probability (deciles)", _average_by_probability),
+    ClientScorePlot("absence", "against absence", "rounds since the client took part", _average_by_absence),
 )
 
 
@@ -139,19 +139,19 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
     }
     if len(runs) == 1 and curves:
         ((seeds, _),) = curves.values()
-        curves = {MODELS[kind]: (seeds, kind) for kind in seeds[0].values}
+        curves = {MODEL_LABELS[kind]: (seeds, kind) for kind in seeds[0].values}
     name, panels = f"client_{metric}_mean", []
-    for view in VIEWS:
+    for view in CLIENT_SCORE_PLOTS:
         bands = {}
         for label, (seeds, kind) in curves.items():
             if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
                 bands[label] = _average_seeds(points).clip_to_range(*get_metric_bounds(name))
         if bands:
-            panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, over=view.axis))
+            panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
     return panels
 
 
-def _average_seeds(points: Sequence[Points]) -> ConfidenceBand:
+def _average_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
     """Return the mean curve over seeds with its confidence band. A seed counts only where it has a point."""
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
@@ -167,10 +167,10 @@ def describe_client_scores(store: Store, run: str) -> dict[str, object]:
         return {"round": None, "metric": None, "views": []}
     round, scores = evaluation
     views = []
-    for view in VIEWS:
+    for view in CLIENT_SCORE_PLOTS:
         points = {kind: view.compute(scores, kind) for kind in scores.values}
         curves = [
-            {"model": kind, "label": MODELS[kind], "x": curve[1].tolist(), "y": curve[2].tolist()}
+            {"model": kind, "label": MODEL_LABELS[kind], "x": curve[1].tolist(), "y": curve[2].tolist()}
             for kind, curve in points.items()
             if curve is not None and np.isfinite([curve[1], curve[2]]).all()
         ]

@@ -18,13 +18,13 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.attendance import compute_block_rates
+from fedsim.analysis.attendance import compute_participation_grid
 from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
-from fedsim.analysis.figures import ForestPlot, Panel, draw
+from fedsim.analysis.budgets import BUDGET_METRICS, BudgetCurves, add_budget_panels, build_budget_curves
+from fedsim.analysis.figures import ForestPlot, Panel, render_panels_png
 from fedsim.analysis.frames import describe_stored_run
 from fedsim.analysis.grouping import (
-    NOT_COMPARED,
+    IGNORED_SECTIONS,
     RunGroup,
     describe_excluded_runs,
     find_common_name,
@@ -35,10 +35,10 @@ from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
 from fedsim.analysis.per_client import (
     build_client_panels,
-    find_stand_in,
-    put_personal_first,
+    get_global_model_metric,
+    is_metric_of_untrained_model,
     read_client_scores,
-    scores_untrained,
+    sort_personal_metrics_first,
 )
 from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
 from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
@@ -48,10 +48,10 @@ from fedsim.analysis.tables import TextTable, format_number, format_with_interva
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import Pair, Series, list_metric_names, read_series
+from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_series
 from fedsim.system.terminal import escape_control_characters
 
-MEASURES = (
+DEFAULT_METRICS = (
     "test_accuracy",
     "node_accuracy_mean",
     "distance",
@@ -65,10 +65,10 @@ MEASURES = (
 )
 """The metrics that a report shows. Those in `AVERAGED_METRICS` use their mean, the others their final value."""
 
-PER_ROUND = ("update_variance", "probe_variance.this", "probe_bias2.this")
-NARROW = 10.8
+AVERAGED_METRICS = ("update_variance", "probe_variance.this", "probe_bias2.this")
+TWO_PANEL_WIDTH = 10.8
 """The width of a two-panel figure in a PNG report, in inches."""
-PICTURED = 4
+MAX_HEAT_MAPS = 4
 """The maximum number of participation or cluster heat maps in a report."""
 
 
@@ -88,15 +88,20 @@ class Report:
         return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
 
     @cached_property
-    def _series_by_run(self) -> dict[Pair, Series]:
-        wanted = (*self._candidate_metrics, *SOURCES)
+    def _series_by_run(self) -> dict[RunMetricKey, Series]:
+        wanted = (*self._candidate_metrics, *BUDGET_METRICS)
         pairs = [
-            (row.run, metric) for row in self.rows for metric in wanted if not scores_untrained(metric, row.summary)
+            (row.run, metric)
+            for row in self.rows
+            for metric in wanted
+            if not is_metric_of_untrained_model(metric, row.summary)
         ]
         series = read_series(self.store, dict.fromkeys(pairs, -1))
         # Without personal models, each client's model is the global one.
         fallbacks = {
-            (run, metric): series[key] for run, metric in pairs if (key := (run, find_stand_in(metric))) in series
+            (run, metric): series[key]
+            for run, metric in pairs
+            if (key := (run, get_global_model_metric(metric))) in series
         }
         return fallbacks | series
 
@@ -104,26 +109,26 @@ class Report:
     def _candidate_metrics(self) -> list[str]:
         """The metrics to show if the runs have them: accuracy, then the task's metrics, then the other defaults."""
         task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
-        return put_personal_first([*MEASURES[:1], *task_metrics, *MEASURES[1:]])
+        return sort_personal_metrics_first([*DEFAULT_METRICS[:1], *task_metrics, *DEFAULT_METRICS[1:]])
 
     def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) for each seed of one scenario in the report."""
-        by_seed = {seed: self._series_by_run.get((run, metric)) for seed, run in group.by_seed.items()}
+        by_seed = {seed: self._series_by_run.get((run, metric)) for seed, run in group.run_id_by_seed.items()}
         return {seed: series for seed, series in by_seed.items() if series is not None}
 
     def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) by seed for the runs named `label`. Empty if none of them succeeded."""
         group = next(group for group in self.run_groups if group.label == label)
-        return self._get_group_series(group, metric) if group.results or len(self.rows) == 1 else {}
+        return self._get_group_series(group, metric) if group.successful_run_ids or len(self.rows) == 1 else {}
 
     @cached_property
-    def budgets(self) -> list[BudgetCurves]:
+    def budget_curves(self) -> list[BudgetCurves]:
         """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
         labels = [group.label for group in self.run_groups]
         return [
             curves
             for metric, _ in self.reported_metrics[:1]
-            for curves in place_on_budgets(metric, labels, self._read_counted)
+            for curves in build_budget_curves(metric, labels, self._read_counted)
         ]
 
     @cached_property
@@ -137,7 +142,7 @@ class Report:
 
         def value(series: Series) -> float:
             rounds, measured = series
-            selected = measured[rounds > 0] if metric in PER_ROUND else measured[-1:]
+            selected = measured[rounds > 0] if metric in AVERAGED_METRICS else measured[-1:]
             return float(np.mean(selected)) if len(selected) else float("nan")
 
         by_group = [
@@ -146,7 +151,7 @@ class Report:
         ]
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             return by_group
-        return [item if group.results else {} for group, item in zip(self.run_groups, by_group, strict=True)]
+        return [item if group.successful_run_ids else {} for group, item in zip(self.run_groups, by_group, strict=True)]
 
     def compute_differences(self, metric: str) -> dict[str, PairedDifference]:
         """Return each scenario's difference in a metric to the report's first scenario, paired over seeds."""
@@ -165,7 +170,9 @@ class Report:
             curves: dict[str, ConfidenceBand] = {}
             for group in self.run_groups:
                 curve = compute_band(
-                    list(self._get_group_series(group, metric).values()), places=400, ended=bool(group.results)
+                    list(self._get_group_series(group, metric).values()),
+                    max_points=400,
+                    is_finished=bool(group.successful_run_ids),
                 )
                 curve = curve.clip_to_range(*get_metric_bounds(metric))
                 if len(curve.rounds):
@@ -184,15 +191,15 @@ class Report:
         labels = [group.label for group in self.run_groups]
         summaries = {row.run: row.summary for row in self.rows}
         staleness = build_staleness_panels(
-            {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.run_groups}
+            {g.label: map(summaries.__getitem__, g.run_id_by_seed.values()) for g in self.run_groups}
         )
-        arranged = arrange_panels(subplots, self.budgets, self._read_counted, labels)
+        arranged = add_budget_panels(subplots, self.budget_curves, self._read_counted, labels)
         return [*arranged, *staleness, *self._build_cluster_curves(), *self._build_client_panels()]
 
     def _build_client_panels(self) -> list[Panel]:
         """Return plots of the clients' individual scores, from each run's latest per-client evaluation."""
         evaluations = {
-            g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.run_groups
+            g.label: [read_client_scores(self.store, run) for run in g.run_id_by_seed.values()] for g in self.run_groups
         }
         return build_client_panels(
             {label: [evaluation[1] for evaluation in seeds if evaluation] for label, seeds in evaluations.items()}
@@ -202,31 +209,35 @@ class Report:
         """Return plots of each cluster's metrics. Only the first seed is used, since cluster numbers vary by seed."""
         is_single, curves = len(self.run_groups) == 1, dict[str, dict[str, ConfidenceBand]]()
         for group in self.run_groups:
-            run = group.by_seed[min(group.by_seed)]
+            run = group.run_id_by_seed[min(group.run_id_by_seed)]
             names = [name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name]
             for (_, name), series in read_series(self.store, {(run, name): -1 for name in sorted(names)}).items():
                 base, _, number = name.partition(".")
                 label = f"cluster {number}" if is_single else f"{group.label}, cluster {number}"
-                curves.setdefault(base, {})[label] = compute_band([series], places=400)
+                curves.setdefault(base, {})[label] = compute_band([series], max_points=400)
         return [Panel(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
 
     @cached_property
-    def setup(self) -> TextTable:
+    def settings_table(self) -> TextTable:
         """A table of the settings of each scenario in the report. Settings that differ between them come first."""
         settings = [
             flatten_yaml(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.run_groups
         ]
         keys = list(dict.fromkeys(key for values in settings for key in values))
-        shown = [key for key in keys if key.split(".")[0] not in NOT_COMPARED - {"engine", "evaluate"}]
+        shown = [key for key in keys if key.split(".")[0] not in IGNORED_SECTIONS - {"engine", "evaluate"}]
         with_values = [key for key in shown if any(values.get(key, "null") != "null" for values in settings)]
         with_values.sort(key=lambda key: len({values.get(key) for values in settings}) == 1)
-        seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.run_groups))
-        excluded = [("not counted", *(group.not_counted for group in self.run_groups))] if self.not_counted else []
+        seeds = ("seeds", *(", ".join(map(str, sorted(group.run_id_by_seed))) for group in self.run_groups))
+        excluded = (
+            [("not counted", *(group.excluded_runs_note for group in self.run_groups))]
+            if self.excluded_runs_note
+            else []
+        )
         rows = [(key, *(_truncate(values.get(key, "")) for values in settings)) for key in with_values[:60]]
         return TextTable("Settings", ("", *(group.label for group in self.run_groups)), (seeds, *excluded, *rows))
 
     @property
-    def not_counted(self) -> str:
+    def excluded_runs_note(self) -> str:
         """A note on the failed, unfinished or repeated runs that the statistics omit. Empty for a single run."""
         return describe_excluded_runs(self.run_groups) if len(self.rows) > 1 else ""
 
@@ -257,13 +268,13 @@ class Report:
                 rows.append(
                     (group.label, format_with_interval(t_interval(list(by_seed.values()))), str(len(by_seed)), *cells)
                 )
-            period = "mean over rounds" if metric in PER_ROUND else "last evaluation"
+            period = "mean over rounds" if metric in AVERAGED_METRICS else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.run_groups[0].label}", "pairs", "p", "p (Holm)")
             per_metric.append(TextTable(f"{title} ({period}{describe_direction(metric)})", header, tuple(rows)))
-        return per_metric + [curves.tabulate_values(self.run_groups[0].label) for curves in self.budgets]
+        return per_metric + [curves.tabulate_at_equal_budget(self.run_groups[0].label) for curves in self.budget_curves]
 
     @cached_property
-    def provenance(self) -> TextTable:
+    def provenance_table(self) -> TextTable:
         """A table of all runs, with the hashes of their scenario, participation schedule and final parameters."""
         rows = []
         for row in sorted(self.rows, key=lambda row: row.started):
@@ -274,36 +285,36 @@ class Report:
         return TextTable("Runs", header, tuple(rows))
 
     @cached_property
-    def versions(self) -> TextTable:
+    def versions_table(self) -> TextTable:
         """A table of the software versions, with the number of runs that used each version."""
         counts = Counter(item for row in self.rows for item in row.versions.items())
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
-    def draw_participation(self, width: float = NARROW) -> bytes | None:
+    def draw_participation(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
         """Return a PNG heat map of participation by client and round, for each scenario's first seed, or None."""
         grids: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
         for group in self.run_groups:
-            run = group.by_seed[min(group.by_seed)]
-            grid = compute_block_rates(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
+            run = group.run_id_by_seed[min(group.run_id_by_seed)]
+            grid = compute_participation_grid(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
             if grid["share"] and grid not in [other for _, other in grids]:
                 grids.append((group.label, grid))
         if not grids:
             return None
         is_single = len(grids) == 1
         return draw_participation_heat_maps(
-            [("" if is_single else label, grid) for label, grid in grids[:PICTURED]], width
+            [("" if is_single else label, grid) for label, grid in grids[:MAX_HEAT_MAPS]], width
         )
 
-    def draw_clusters(self, width: float = NARROW) -> bytes | None:
+    def draw_clusters(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
         """Return a PNG of each client's cluster by round, for each scenario's first seed, or None without clusters."""
-        runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.run_groups}
+        runs = {group.label: group.run_id_by_seed[min(group.run_id_by_seed)] for group in self.run_groups}
         drawn = [
             (label, assignments)
             for label, run in runs.items()
             if (assignments := read_cluster_assignments(self.store, run)) is not None
         ]
-        return draw_clusters(drawn[:PICTURED], width) if drawn else None
+        return draw_clusters(drawn[:MAX_HEAT_MAPS], width) if drawn else None
 
     def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
@@ -320,7 +331,8 @@ class Report:
                 sections.append(PageSection(title, f"<div {attributes}>{image}</div>"))
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
         sections += [
-            PageSection.from_table(table, folded=True) for table in (self.setup, self.provenance, self.versions)
+            PageSection.from_table(table, folded=True)
+            for table in (self.settings_table, self.provenance_table, self.versions_table)
         ]
         sections.append(
             PageSection(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True)
@@ -335,13 +347,13 @@ class Report:
 
     def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""
-        pictures = [draw(escape_control_characters(self.title), self.panels)] if self.panels else []
-        width = _read_png_width(pictures[0]) if pictures else NARROW
+        pictures = [render_panels_png(escape_control_characters(self.title), self.panels)] if self.panels else []
+        width = _read_png_width(pictures[0]) if pictures else TWO_PANEL_WIDTH
         others = [
             picture for picture in (self.draw_participation(width), self.draw_clusters(width)) if picture is not None
         ]
-        right = [*self.tables, self.provenance] if width > NARROW else [self.provenance]
-        left = [self.setup] if width > NARROW else [self.setup, *self.tables]
+        right = [*self.tables, self.provenance_table] if width > TWO_PANEL_WIDTH else [self.provenance_table]
+        left = [self.settings_table] if width > TWO_PANEL_WIDTH else [self.settings_table, *self.tables]
         return _stack_pictures([*pictures, *others, _draw_tables(left, right, width)])
 
 
@@ -359,15 +371,15 @@ def _truncate(text: str, max_length: int = 48) -> str:
 def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
     """Draw tables as text in a PNG, in two columns if they fit."""
     longest = max((len(line) for line, title in _list_table_lines(left) if not title), default=0)
-    beside = width > NARROW and 0.2 + LETTER * longest < SECOND * width
+    beside = width > TWO_PANEL_WIDTH and 0.2 + CHARACTER_WIDTH * longest < SECOND_COLUMN_START * width
     columns = [_list_table_lines(left), _list_table_lines(right)] if beside else [_list_table_lines([*left, *right])]
-    height = LINE * max(map(len, columns)) + 0.2
+    height = LINE_HEIGHT * max(map(len, columns)) + 0.2
     figure = create_figure(width, height)
     for column, lines in enumerate(columns):
         for row, (text, bold) in enumerate(lines):
             figure.text(
-                (0.2 + SECOND * column * width) / width,
-                1 - (0.15 + LINE * row) / height,
+                (0.2 + SECOND_COLUMN_START * column * width) / width,
+                1 - (0.15 + LINE_HEIGHT * row) / height,
                 text,
                 parse_math=False,
                 ha="left",
@@ -379,9 +391,9 @@ def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: f
     return render_png(figure)
 
 
-LINE, LETTER = 0.19, 0.066
+LINE_HEIGHT, CHARACTER_WIDTH = 0.19, 0.066
 """The line height and the character width of a table, in inches."""
-SECOND = 0.44
+SECOND_COLUMN_START = 0.44
 """Where the second column of tables starts in a PNG report, as a fraction of its width."""
 
 

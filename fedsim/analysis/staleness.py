@@ -10,16 +10,18 @@ import numpy as np
 from fedsim.analysis.bands import compute_band
 from fedsim.analysis.figures import Panel
 
-KEY = "staleness"
+STALENESS_KEY = "staleness"
 
 
 def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[Panel]:
     """Return a plot of the cumulative distribution of staleness per strategy. It omits synchronous runs."""
     curves = {}
     for label, runs in summaries.items():
-        percentiles = [np.array(run[KEY]["percentiles"]) for run in runs if KEY in run]
+        percentiles = [np.array(run[STALENESS_KEY]["percentiles"]) for run in runs if STALENESS_KEY in run]
         if percentiles:
             steps = np.unique(np.concatenate(percentiles))
             shares = [(steps, np.searchsorted(values[1:], steps, side="right") / 100) for values in percentiles]
             curves[label] = compute_band(shares).clip_to_range(0.0, 1.0)
-    return [Panel("share of updates with at most this staleness", curves, "share", over=KEY)] if curves else []
+    return (
+        [Panel("share of updates with at most this staleness", curves, "share", x_axis=STALENESS_KEY)] if curves else []
+    )

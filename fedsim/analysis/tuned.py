@@ -25,7 +25,7 @@ from fedsim.metrics.registry import describe_direction, get_display_name, higher
 if TYPE_CHECKING:
     import pandas as pd
 
-CSV = "tuning.csv"
+TUNING_FILE = "tuning.csv"
 
 
 @dataclass(frozen=True)
@@ -58,19 +58,19 @@ class Tuning:
     """
 
     metric: str
-    share: float | None
+    validation_fraction: float | None
     axes: Mapping[str, tuple[Any, ...]]
     seeds: tuple[int, ...]
-    tried: tuple[TuningResult, ...]
-    kept: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    grid_points: tuple[TuningResult, ...]
+    skip_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)
     last: int = 1
-    averaged: int = 1
+    num_averaged: int = 1
 
     @cached_property
     def best_by_method(self) -> dict[str, TuningResult]:
         """The best combination of hyperparameters for each tuned method, by the method's label."""
         best: dict[str, TuningResult] = {}
-        for point in self.tried:
+        for point in self.grid_points:
             if point.label not in best or self._get_score(point) > self._get_score(best[point.label]):
                 best[point.label] = point
         return best
@@ -79,7 +79,7 @@ class Tuning:
         mean = sum(point.results) / len(point.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
-    def find_keys_at_edge(self, point: TuningResult) -> tuple[str, ...]:
+    def find_keys_at_grid_edge(self, point: TuningResult) -> tuple[str, ...]:
         """Return the hyperparameters whose value in `point` is the smallest or largest tried. A wider grid may help."""
         return tuple(
             key
@@ -95,13 +95,17 @@ class Tuning:
             return ""
         if self._get_score(point) == float("-inf"):
             return "picked, although every setting had an unfinished run"
-        edges = self.find_keys_at_edge(point)
+        edges = self.find_keys_at_grid_edge(point)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
-    def criterion(self) -> str:
+    def criterion_text(self) -> str:
         """A description of the tuning metric and the data it was measured on."""
-        on = "the objective itself" if self.share is None else f"{self.share:.3g} of the training examples, held out"
+        on = (
+            "the objective itself"
+            if self.validation_fraction is None
+            else f"{self.validation_fraction:.3g} of the training examples, held out"
+        )
         return f"{get_display_name(self.metric)} on {on}"
 
     @property
@@ -111,7 +115,10 @@ class Tuning:
         for label, point in self.best_by_method.items():
             remark = self.describe_point(point).removeprefix("picked").lstrip(";, ")
             lines.append(f"picked for {label}: {point.settings_text}" + (f" ({remark})" if remark else ""))
-        return [*lines, *(f"{key} not tuned for {label}: {reason}" for (label, key), reason in self.kept.items())]
+        return [
+            *lines,
+            *(f"{key} not tuned for {label}: {reason}" for (label, key), reason in self.skip_reasons.items()),
+        ]
 
     def as_table(self) -> TextTable:
         """Return a table with the validation score of every combination of hyperparameters that was tried."""
@@ -125,12 +132,12 @@ class Tuning:
                 else "–",
                 self.describe_point(point),
             )
-            for point in self.tried
+            for point in self.grid_points
         ]
-        others = dict.fromkeys(label for label, _ in self.kept if label not in self.best_by_method)
+        others = dict.fromkeys(label for label, _ in self.skip_reasons if label not in self.best_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
-        end, seeds = describe_final_values(self.last, self.averaged), ", ".join(map(str, self.seeds))
-        title = f"tuning: {self.criterion} ({end}{describe_direction(self.metric)}; seeds {seeds})"
+        end, seeds = describe_final_values(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
+        title = f"tuning: {self.criterion_text} ({end}{describe_direction(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 
     @property
@@ -146,9 +153,9 @@ class Tuning:
                 "metric": self.metric,
                 "value": value,
                 "picked": self.best_by_method[point.label] is point,
-                "edge": self.best_by_method[point.label] is point and bool(self.find_keys_at_edge(point)),
+                "edge": self.best_by_method[point.label] is point and bool(self.find_keys_at_grid_edge(point)),
             }
-            for point in self.tried
+            for point in self.grid_points
             for seed, value in zip(self.seeds, point.results, strict=True)
         )
 
@@ -160,12 +167,18 @@ class Tuning:
                 "values": dict(point.values),
                 "results": point.results,
                 "picked": self.best_by_method[point.label] is point,
-                "edges": self.find_keys_at_edge(point),
+                "edges": self.find_keys_at_grid_edge(point),
             }
-            for point in self.tried
+            for point in self.grid_points
         ]
-        skipped = [{"label": label, "key": key, "why": reason} for (label, key), reason in self.kept.items()]
-        return {"metric": self.metric, "validation": self.share, "seeds": self.seeds, "tried": cells, "kept": skipped}
+        skipped = [{"label": label, "key": key, "why": reason} for (label, key), reason in self.skip_reasons.items()]
+        return {
+            "metric": self.metric,
+            "validation": self.validation_fraction,
+            "seeds": self.seeds,
+            "tried": cells,
+            "kept": skipped,
+        }
 
 
 def _convert_to_cell(value: Any) -> Any:

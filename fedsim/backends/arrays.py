@@ -51,7 +51,7 @@ class ArrayView(Array):
         return ArrayView, (self.__dict__["_values"],)
 
 
-def record(**values: npt.NDArray[Any]) -> ArrayRecord:
+def build_array_record(**values: npt.NDArray[Any]) -> ArrayRecord:
     """Return a Flower `ArrayRecord` that wraps the given NumPy arrays without copying or serializing them."""
     array_record = ArrayRecord()  # Passing the arrays to the constructor would serialize them.
     for name, value in values.items():

@@ -15,24 +15,24 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedsim.backends import pickling
-from fedsim.backends.host import HostPlan, Publications
-from fedsim.backends.records import pack, unpack
+from fedsim.backends.host import HostSettings, PublishedModels
+from fedsim.backends.records import decode_action, encode_action
 from fedsim.clients import numerics
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.gossip.node import PeerNode
+from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData
 from fedsim.strategies.peers.mixing import MixingRows
 from fedsim.system.remote_folder import call_node_method
 
 
-class PeerHost:
+class GossipHost:
     """Trains, averages and evaluates the gossip clients that are assigned to one process."""
 
-    def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.pin_numerics(plan.device)
-        pickling.register()
-        peers = plan.peers
+    def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
+        numerics.set_reproducible_numerics(plan.device)
+        pickling.register_record_picklers()
+        peers = plan.gossip
         assert peers is not None, "a gossip host needs `plan.peers`"
         self.plan = plan
         self.trainer = Trainer(
@@ -46,14 +46,14 @@ class PeerHost:
             plan.task,
             plan.seed,
             plan.evaluation_batch,
-            kernel=self.trainer.plan.kernel,
+            kernel=self.trainer.kernel_choice.kernel,
         )
         limit = plan.work.timeout_s
-        self.nodes = {index: PeerNode(index, self.trainer, peers, evaluator, plan.faults, limit) for index in nodes}
+        self.nodes = {index: GossipNode(index, self.trainer, peers, evaluator, plan.faults, limit) for index in nodes}
 
     def handle_all(
-        self, calls: Sequence[tuple[int, RecordDict]], published: Iterable[Publications] = ()
-    ) -> tuple[list[RecordDict], float, Publications]:
+        self, calls: Sequence[tuple[int, RecordDict]], published: Iterable[PublishedModels] = ()
+    ) -> tuple[list[RecordDict], float, PublishedModels]:
         """Handle the messages of one phase of a gossip round, in node order.
 
         Return the replies, the seconds taken, and the models that this process publishes for the other processes.
@@ -68,8 +68,8 @@ class PeerHost:
                 publications[node] = publication
         return replies, perf_counter() - began, publications
 
-    def _handle(self, node: PeerNode, content: RecordDict, received: Publications) -> tuple[RecordDict, Any]:
-        action, request, arrays = unpack(content)
+    def _handle(self, node: GossipNode, content: RecordDict, received: PublishedModels) -> tuple[RecordDict, Any]:
+        action, request, arrays = decode_action(content)
         values: dict[str, Any] = {}
         vectors: Mapping[str, np.ndarray[Any, Any]] = {}
         publication: Any = None
@@ -84,7 +84,7 @@ class PeerHost:
                 publication = node.sum_models()
             case "judge":
                 values, vectors = node.evaluate_models(arrays["clients"], received)
-        return pack(action, {"node": node.index, **values}, **vectors), publication
+        return encode_action(action, {"node": node.index, **values}, **vectors), publication
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""

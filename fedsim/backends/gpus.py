@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import floor, inf
 
-Machine = Mapping[str, float]
+MachineResources = Mapping[str, float]
 """The resources of one machine, as Ray names them: `{"CPU": 32, "GPU": 4}`."""
 
 _EPSILON = 1e-9  # 0.3 / 0.1 is slightly below 3
@@ -25,13 +25,13 @@ class GpuPlacement:
     """
 
     hosts: int
-    reserved: float
-    share: float
-    idle: int
+    reserved_gpus: float
+    memory_fraction: float
+    idle_gpus: int
 
 
 def count_fitting_hosts(
-    machines: Sequence[Machine], gpus_per_host: float, resources: Mapping[str, float] | None = None
+    machines: Sequence[MachineResources], gpus_per_host: float, resources: Mapping[str, float] | None = None
 ) -> int:
     """Return how many hosts (worker processes) fit on the given machines if each needs `gpus_per_host` GPUs.
 
@@ -57,7 +57,7 @@ def count_fitting_hosts(
 
 
 def place_hosts(
-    machines: Sequence[Machine],
+    machines: Sequence[MachineResources],
     nodes: int,
     hosts: int | None = None,
     gpus_per_host: float = 0.0,

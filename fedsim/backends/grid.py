@@ -25,11 +25,11 @@ FIRST_NODE_ID = 1
 """A node's Flower id is this plus its number. The ids are fixed, so that the order of nodes is reproducible."""
 
 
-Notice = Callable[..., None]
+NoticeCallback = Callable[..., None]
 """A function (text, kind, host, round) that reports a long wait or a lost host."""
 
 
-Work = Mapping[int, Task] | Sequence[Message]
+RoundWork = Mapping[int, Task] | Sequence[Message]
 """The work of a round: `Task` objects by node number if the nodes are on this machine, otherwise Flower messages."""
 
 
@@ -56,7 +56,7 @@ class CollectedReplies:
     seconds: float | None = None
 
 
-def as_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
+def cast_to_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
     """Declare for the type checker that all replies are Flower messages, because the requests were too."""
     return cast(Iterable[Message], replies)
 
@@ -68,7 +68,7 @@ class FixedGrid(Grid):
 
     def __init__(self, num_nodes: int) -> None:
         self.num_nodes = num_nodes
-        self.available: Sequence[int] | None = None
+        self.available_nodes: Sequence[int] | None = None
         self._run = Run.create_empty(run_id=self._run_id)
         # Flower can create a Message only inside a task, so the engine presents itself as one.
         TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, self._run_id, 1
@@ -90,10 +90,10 @@ class FixedGrid(Grid):
 
     def get_node_ids(self) -> Iterable[int]:
         """Return the Flower ids of the available nodes. By default, all nodes are available."""
-        nodes = range(self.num_nodes) if self.available is None else self.available
+        nodes = range(self.num_nodes) if self.available_nodes is None else self.available_nodes
         return [FIRST_NODE_ID + node for node in nodes]
 
-    def node_of(self, message: Message) -> int:
+    def get_destination_node(self, message: Message) -> int:
         """Return the number of a message's destination node, counted from 0."""
         return message.metadata.dst_node_id - FIRST_NODE_ID
 
@@ -105,26 +105,26 @@ class NodeGrid(FixedGrid):
     `notice` reports long waits and lost worker processes.
     """
 
-    near: ClassVar[bool] = False
+    has_local_nodes: ClassVar[bool] = False
     """Whether the nodes are fedsim's own and on this machine, so that tasks and replies need no Flower messages."""
 
-    def __init__(self, num_nodes: int, notice: Notice | None = None) -> None:
+    def __init__(self, num_nodes: int, notice: NoticeCallback | None = None) -> None:
         super().__init__(num_nodes)
-        self.notice: Notice = notice or ignore_notice
-        self.chosen = ""
+        self.notice: NoticeCallback = notice or ignore_notice
+        self.choice_reason = ""
         """Why `engine.kind: auto` chose this backend. It is empty if the scenario names the backend."""
         self.device = "cpu"
         """Where the hosts compute: `cpu` or `cuda`."""
-        self.emptied = False
+        self.has_lost_state = False
         """Whether a host was lost with its clients' state, and the nodes have not been restored yet."""
-        self.footprint: Mapping[int, int] = {}
+        self.predicted_memory: Mapping[int, int] = {}
         """The predicted memory use of the run in bytes, keyed by the `id` of the object that holds the memory."""
         self.host_seconds: dict[str, float] = {}
-        self.served: dict[str, list[int]] = {}
+        self.nodes_run_by_host: dict[str, list[int]] = {}
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def send_work(self, work: Work) -> SentWork:
+    def send_work(self, work: RoundWork) -> SentWork:
         """Send a round's training tasks to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
         return SentWork(list(self.push_messages(work)))
@@ -146,7 +146,7 @@ class NodeGrid(FixedGrid):
             batch[message_id] = message
             ids.append(message_id)
         self._sent.update(batch)
-        self.submit(batch)
+        self.submit_messages(batch)
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
@@ -156,7 +156,7 @@ class NodeGrid(FixedGrid):
 
     def _collect_replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
         sent_ids = [message_id for message_id in message_ids if message_id in self._sent]
-        contents = self.gather(sent_ids)
+        contents = self.gather_replies(sent_ids)
         replies: list[Message | Reply] = []
         for message_id in sent_ids:
             if message_id in contents:
@@ -169,22 +169,26 @@ class NodeGrid(FixedGrid):
         return self.pull_messages(self.push_messages(messages))
 
     @abstractmethod
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Start processing a batch of Flower messages, given by message id, without waiting for the replies."""
 
     @abstractmethod
-    def gather(self, message_ids: Sequence[str]) -> Mapping[str, RecordDict | Reply]:
+    def gather_replies(self, message_ids: Sequence[str]) -> Mapping[str, RecordDict | Reply]:
         """Wait for the replies to the given messages, and return their contents by message id."""
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
         """Return the backend's name and settings, as written under `engine` in summary.json."""
 
-    def place(self) -> dict[str, Any]:
+    def describe_placement(self) -> dict[str, Any]:
         """Describe where the run trains: the backend, the device and, for `engine.kind: auto`, why it was chosen."""
-        return {**self.describe(), "device": self.device, **({"chosen": self.chosen} if self.chosen else {})}
+        return {
+            **self.describe(),
+            "device": self.device,
+            **({"chosen": self.choice_reason} if self.choice_reason else {}),
+        }
 
-    def device_name(self) -> str:
+    def get_device_name(self) -> str:
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
         return gpu.get_gpu_name() if self.device == "cuda" else "cpu"
 
@@ -199,22 +203,22 @@ class NodeGrid(FixedGrid):
         Return the results by node, in ascending node order.
         """
 
-    def one_node_per_host(self) -> list[int]:
+    def pick_one_node_per_host(self) -> list[int]:
         """Return one node of each worker process, so that `call_nodes` can reach every process once.
 
         The list is empty if this backend cannot evaluate models in its workers.
         """
         return []
 
-    def check_not_emptied(self, method: str) -> None:
+    def check_state_intact(self, method: str) -> None:
         """Raise HostLostError if a worker was lost with its clients' state, unless `method` is `restore`.
 
         This keeps a checkpoint from being saved with incomplete state.
         """
-        if self.emptied and method != "restore":
+        if self.has_lost_state and method != "restore":
             raise HostLostError(f"cannot call {method}: a host was lost, and its state is not restored yet")
 
-    def audit(self, weights: Vector, name: str = DELTA) -> Vector:
+    def recompute_memory_sum(self, weights: Vector, name: str = DELTA) -> Vector:
         """Recompute the weighted sum of all clients' stored vectors called `name`, to check the server's running sum.
 
         The nodes' partial sums are added in node order.
@@ -225,10 +229,10 @@ class NodeGrid(FixedGrid):
             total += part
         return total
 
-    def replace_lost(self) -> None:
+    def replace_lost_hosts(self) -> None:
         """Replace the worker processes that have died with new ones without client state, and drop all pending work."""
 
-    def limit_waiting(self, limit_s: float) -> None:
+    def set_wait_timeout(self, limit_s: float) -> None:
         """Limit every later wait for a worker process to `limit_s` seconds."""
 
 

@@ -9,11 +9,11 @@ import time
 
 HEARTBEAT_S = 2.0
 """The interval between a host's heartbeats, which a background thread sends."""
-PATIENCE_S = 10.0
+WAIT_NOTICE_S = 10.0
 """After this long without a reply, the driver logs what it is waiting for."""
 
 
-class SilenceTimer:
+class HeartbeatTimer:
     """Measures the time since a worker process last sent a heartbeat to the driver (the main process).
 
     A long gap between two checks counts only as one heartbeat interval. The driver did not run during that gap, for

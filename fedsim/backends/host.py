@@ -20,20 +20,20 @@ from fedsim.clients.buffered import BufferedNode
 from fedsim.clients.client_evaluation import LAST_SEEN
 from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import Faults, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, UpdateDelivery
 from fedsim.clients.device import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.formats import MemoryType
-from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import LaneBatcher
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, collect_lanes, finish_tasks
-from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import UplinkPlan
-from fedsim.core import ClientData, ClientHalf, LocalWork, PersonalMethod, Reply, Task
+from fedsim.clients.uplink import UplinkSettings
+from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
 from fedsim.core.sums import DELTA
 from fedsim.models.lora import find_lora
 from fedsim.system.remote_folder import call_node_method
@@ -43,12 +43,12 @@ if TYPE_CHECKING:
     from flwr.app import RecordDict
 
 
-Publications = Mapping[int, Any]
+PublishedModels = Mapping[int, Any]
 """The data that nodes publish for other nodes in one phase of a round, by node. Only gossip uses it."""
 
 
 @dataclass(frozen=True)
-class HostPlan:
+class HostSettings:
     """The picklable settings that a worker process needs to train its clients. The data is sent separately.
 
     Attributes
@@ -69,18 +69,18 @@ class HostPlan:
     """
 
     model: Any
-    work: LocalWork
+    work: LocalTrainingConfig
     seed: int
     device: str = "cpu"
-    memory: MemoryType | None = None
+    memory_dtype: MemoryType | None = None
     memory_folder: Path | None = None
-    memories: tuple[str, ...] = (DELTA,)
-    halves: tuple[ClientHalf, ...] = ()
-    faults: Faults | None = None
-    peers: PeerPlan | None = None
+    memory_names: tuple[str, ...] = (DELTA,)
+    client_hooks: tuple[ClientHooks, ...] = ()
+    faults: FaultInjector | None = None
+    gossip: GossipSettings | None = None
     task: LearningTask | None = None
-    foreign: CustomWorkFactory | None = None
-    uplink: UplinkPlan | None = None
+    custom_training: CustomWorkFactory | None = None
+    uplink: UplinkSettings | None = None
     deterministic: bool = True
     gpu_share: float = 1.0
     gpus: tuple[str, ...] = ()
@@ -93,15 +93,15 @@ class HostPlan:
 class Host:
     """Trains the clients of one process. The clients are divided into nodes (fixed groups), which share one trainer."""
 
-    def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.pin_numerics()  # MKL fixes its code path at the first matrix product, so this must come first.
+    def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
+        numerics.set_reproducible_numerics()  # MKL fixes its code path at the first matrix product, so this must come first.
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
         self._trainers_by_mu: dict[float, Trainer] = {}
-        self.streams = LaneBatcher()
+        self.lane_batcher = LaneBatcher()
         self.trainer = self._build_trainer(plan.work)
-        device, kernel = ArrayDevice(plan.device), self.trainer.plan.kernel
+        device, kernel = ArrayDevice(plan.device), self.trainer.kernel_choice.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         evaluator = cache(
@@ -116,8 +116,8 @@ class Host:
                 self.create_memories(index) | self._create_last_seen(index),
                 plan.faults,
                 plan.work.timeout_s,
-                halves=plan.halves,
-                states=None if plan.foreign is None else ClientStateStore(),
+                halves=plan.client_hooks,
+                states=None if plan.custom_training is None else ClientStateStore(),
                 uplink=plan.uplink,
                 device=self.device,
                 evaluator=evaluator,
@@ -126,10 +126,12 @@ class Host:
             for index in nodes
         }
 
-    def _build_trainer(self, work: LocalWork) -> Trainer:
+    def _build_trainer(self, work: LocalTrainingConfig) -> Trainer:
         plan = self.plan
         loss = plan.task.loss if plan.task else None
-        return create_trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign, plan.personal)
+        return create_trainer(
+            plan.model, work, self._data, plan.seed, plan.device, loss, plan.custom_training, plan.personal
+        )
 
     def _create_node_trainer(self, node: int) -> Trainer:
         """Return the trainer for a node.
@@ -138,26 +140,26 @@ class Host:
         """
         if not isinstance(self.trainer, PersonalTrainer):
             return self.trainer
-        path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL}.rows"
+        path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL_STATE}.rows"
         # States are always float32: rounding a model in every round would change what the client learns.
-        return self.trainer.with_memory(Memory(self.trainer.state_size, path=path, device=self.device))
+        return self.trainer.with_memory(Memory(self.trainer.personal_state_size, path=path, device=self.device))
 
     def _create_last_seen(self, node: int) -> dict[str, Memory]:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
-        size = self.trainer.layout.total
+        size = self.trainer.layout.total_size
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def create_memories(self, node: int) -> dict[str, Memory]:
         """Create empty stores, by name, for the vectors that a node's clients keep between rounds."""
         plan, size = self.plan, self.trainer.layout.size
-        if plan.memory is None:
+        if plan.memory_dtype is None:
             return {}
-        file_names = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memories}
+        file_names = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memory_names}
         paths = {
             name: plan.memory_folder and plan.memory_folder / f"{file_name}.rows"
             for name, file_name in file_names.items()
         }
-        create = partial(Memory, size, plan.memory, seed=plan.seed, device=self.device)
+        create = partial(Memory, size, plan.memory_dtype, seed=plan.seed, device=self.device)
         return {name: create(path, name=name) for name, path in paths.items()}
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:
@@ -172,18 +174,18 @@ class Host:
     def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
         """Train one client for a built-in Flower strategy, and return its model or its failure. Client i is node i."""
         from fedsim.backends import stock_messages
-        from fedsim.backends.flower.app_work import AppWork
+        from fedsim.backends.flower.app_work import ClientAppTraining
 
         layout = self.trainer.layout
-        instruction = stock_messages.decode(content, layout)
+        instruction = stock_messages.decode_instruction(content, layout)
         states = self.nodes[client].states
-        custom_inputs = None if states is None else CustomWorkInputs(states.open(instruction.round))
+        custom_inputs = None if states is None else CustomWorkInputs(states.begin_round(instruction.round))
         trainer, limit = self._get_trainer(instruction.proximal_mu), self.plan.work.timeout_s
-        personal = self.nodes[client].memories.get(PERSONAL)
+        personal = self.nodes[client].memories.get(PERSONAL_STATE)
         if personal is not None and isinstance(trainer, PersonalTrainer):
-            personal.open(instruction.round)
+            personal.begin_round(instruction.round)
             trainer = trainer.with_memory(personal)
-        params = self.device.put_cached("model", instruction.params)
+        params = self.device.move_array_cached("model", instruction.params)
         delivery = UpdateDelivery(
             trainer,
             self.plan.faults,
@@ -191,7 +193,7 @@ class Host:
             np.array([client]),
             instruction.round,
             timeout_s=limit,
-            foreign=custom_inputs,
+            custom_inputs=custom_inputs,
         )
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
@@ -200,15 +202,19 @@ class Host:
         (lane,) = delivered  # One lane with one client; its deltas are (1, d).
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
-        if personal is not None and lane.personal is not None:
-            personal.write(lane.clients, lane.personal)
+        if personal is not None and lane.personal_state is not None:
+            personal.write(lane.clients, lane.personal_state)
         if self.plan.last_seen:
-            self.nodes[client].memories[LAST_SEEN].open(instruction.round)
-            self.nodes[client].store_last_seen(params, lane)
+            self.nodes[client].memories[LAST_SEEN].begin_round(instruction.round)
+            self.nodes[client].store_last_trained_models(params, lane)
         delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
         # A Flower app loads its own data and reports the number of examples.
-        examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]
-        return stock_messages.encode(layout, instruction, delta, int(examples), float(lane.losses[0]), buffers)
+        examples = (
+            lane.examples[0] if isinstance(self.plan.custom_training, ClientAppTraining) else self.num_examples[client]
+        )
+        return stock_messages.encode_train_reply(
+            layout, instruction, delta, int(examples), float(lane.losses[0]), buffers
+        )
 
     def _get_trainer(self, proximal_mu: float | None) -> Trainer:
         """Return a trainer with the proximal coefficient mu that Flower's FedProx sent.
@@ -230,8 +236,8 @@ class Host:
         self.nodes[node].train_single_client(request, client)
 
     def handle_all(
-        self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
-    ) -> tuple[list[Any], float, Publications]:
+        self, calls: Sequence[tuple[int, Any]], published: Sequence[PublishedModels] = ()
+    ) -> tuple[list[Any], float, PublishedModels]:
         """Run a round's (node, request) pairs in node order, and return the replies and the seconds taken.
 
         A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`. The third value is
@@ -243,7 +249,7 @@ class Host:
             return self._train_tasks(calls), perf_counter() - began, {}
         from fedsim.backends import pickling, records
 
-        pickling.register()
+        pickling.register_record_picklers()
         if not all(records.is_task(content) for _, content in calls):
             return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
         replies = self._train_tasks([(node, records.decode_task(content)) for node, content in calls])
@@ -252,7 +258,7 @@ class Host:
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         started = [self.nodes[node].begin_task(task) for node, task in tasks]
         # Train the lanes of all nodes in one pass; each node then sums its own results.
-        return list(finish_tasks(started, self.streams.train(collect_lanes(started))))
+        return list(finish_tasks(started, self.lane_batcher.train(collect_lanes(started))))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""

@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fedsim.backends.host import Host, HostPlan
+from fedsim.backends.host import Host, HostSettings
 from fedsim.clients import gpu, numerics
 from fedsim.clients.kernels.choice import LANE_BYTES
 from fedsim.core import ClientData
-from fedsim.task.plugin import on_device
+from fedsim.task.plugin import move_to_device
 
 if TYPE_CHECKING:
-    from fedsim.backends.gossip_host import PeerHost
+    from fedsim.backends.gossip_host import GossipHost
 
 
-def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:
-    """Return the object that trains the given nodes (groups of clients): a `PeerHost` for gossip, otherwise a `Host`.
+def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> Host | GossipHost:
+    """Return the object that trains the given nodes (groups of clients): a `GossipHost` for gossip, otherwise a `Host`.
 
     Raises
     ------
@@ -34,14 +34,14 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)
         task = plan.task
         if task is not None:
-            metrics = task.metrics and tuple(on_device(metric, plan.device) for metric in task.metrics)
-            task = replace(task, loss=on_device(task.loss, plan.device), metrics=metrics)
+            metrics = task.metrics and tuple(move_to_device(metric, plan.device) for metric in task.metrics)
+            task = replace(task, loss=move_to_device(task.loss, plan.device), metrics=metrics)
         return _instantiate_host(replace(plan, work=work, task=task), data, nodes)
 
 
-def _instantiate_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:
-    if plan.peers is None:
+def _instantiate_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> Host | GossipHost:
+    if plan.gossip is None:
         return Host(plan, data, nodes)
-    from fedsim.backends.gossip_host import PeerHost  # loads Flower, which other worker processes do not need
+    from fedsim.backends.gossip_host import GossipHost  # loads Flower, which other worker processes do not need
 
-    return PeerHost(plan, data, nodes)
+    return GossipHost(plan, data, nodes)

@@ -16,17 +16,17 @@ from typing import Any, Protocol
 from flwr.app import Message, RecordDict
 
 from fedsim.backends import pickling, records
-from fedsim.backends.grid import HostLostError, NodeGrid, Notice
-from fedsim.backends.host import HostPlan
+from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
+from fedsim.backends.host import HostSettings
 from fedsim.core import CapacityError, ClusterLostError, FedsimError, Task
 from fedsim.core.contracts import Ids
-from fedsim.scenario import HostClass
+from fedsim.scenario import HostGroup
 
-ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 """After a host is lost this many times in one round, its clients are tried one by one to find the cause."""
-GRACE_S = 10.0
+TIMEOUT_MARGIN_S = 10.0
 """The time that a host may take in addition to its clients' `client.timeout_s`."""
-HUNG_S = 20.0
+HEARTBEAT_TIMEOUT_S = 20.0
 """A host that has sent no heartbeat for this long counts as frozen and is killed."""
 
 
@@ -39,7 +39,7 @@ class LostError(Exception):
 
 
 @dataclass
-class NodeJob:
+class HostJob:
     """The work that one host (worker process) does in one round.
 
     Each item of `calls` is a tuple of a node, its task or Flower message, and any extra values that the backend needs.
@@ -51,9 +51,9 @@ class NodeJob:
     calls: list[tuple[Any, ...]]
     reference: Any = None
 
-    def iterate_task_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
+    def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
         """Return this job's calls that hold training tasks, each with the ids of the clients that it trains."""
-        return [(call, records.clients(call[1])) for call in self.calls if records.is_task(call[1])]
+        return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
 class HostBackend(Protocol):
@@ -92,21 +92,21 @@ class HostBackend(Protocol):
         """The number of machines on which the worker processes run."""
 
 
-def host_name(host: int, nodes: Sequence[int]) -> str:
+def format_host_name(host: int, nodes: Sequence[int]) -> str:
     """Return the name of a host (worker process) for log messages, with the nodes that it runs.
 
-    >>> host_name(1, [1, 3])
+    >>> format_host_name(1, [1, 3])
     'host-1 (nodes 1, 3)'
     """
     return f"host-{host} (node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))})"
 
 
-def suggest_memory_savings(plan: HostPlan, hosts: int) -> str:
+def suggest_memory_savings(plan: HostSettings, hosts: int) -> str:
     """Return advice for an out-of-memory error: the scenario keys that reduce the memory use of a worker process."""
     work = plan.work
     parts = [f"engine.hosts (now {hosts})", f"client.lane (now {work.lane})"]
     parts += [f"client.lane_bytes (now {work.lane_bytes})"] if work.lane_bytes else []
-    parts += ["memory.dtype (bfloat16)", "memory.tier (disk)"] if plan.memory else []
+    parts += ["memory.dtype (bfloat16)", "memory.tier (disk)"] if plan.memory_dtype else []
     return f"to use less memory, lower {', '.join(parts)}"
 
 
@@ -153,37 +153,39 @@ class HostedGrid(NodeGrid):
         hosts: int,
         *,
         resources: Mapping[str, float] | None = None,
-        classes: Sequence[HostClass] = (),
+        classes: Sequence[HostGroup] = (),
         stateful: bool = False,
         predict: Callable[[int, Task | RecordDict], float] | None = None,
-        notice: Notice | None = None,
+        notice: NoticeCallback | None = None,
     ) -> None:
         super().__init__(len(costs), notice)
-        pickling.register()
+        pickling.register_record_picklers()
         self.timeout_s = timeout_s
         self.stateful = stateful
         others = tuple(sorted(costs.keys() - {node for host_class in classes for node in host_class.nodes}))
-        shared = HostClass(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
+        shared = HostGroup(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
         self._classes = [shared, *classes]
         assigned = [
             assign_nodes({node: costs[node] for node in host_class.nodes}, host_class.hosts)
             for host_class in self._classes
         ]
         self._class_of = [host_class for host_class in self._classes for _ in range(host_class.hosts)]
-        self.nodes_of = [nodes for nodes_of in assigned for nodes in nodes_of]
+        self.nodes_by_host = [nodes for nodes_of in assigned for nodes in nodes_of]
         self.predict = None if stateful else predict
-        self.host_of = {node: host for host, nodes in enumerate(self.nodes_of) for node in nodes}
+        self.host_by_node = {node: host for host, nodes in enumerate(self.nodes_by_host) for node in nodes}
         self.published: list[Any] = []
         """References to the models that gossip hosts shared in the last phase. The driver never reads the models."""
-        self._jobs: dict[int, NodeJob] = {}
+        self._jobs: dict[int, HostJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
         self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
 
     @property
-    def held_by(self) -> list[list[int]]:
+    def required_nodes_by_host(self) -> list[list[int]]:
         """For each worker process, the nodes (groups of clients) that it may be asked to train."""
-        return self.nodes_of if self.predict is None else [sorted(host_class.nodes) for host_class in self._class_of]
+        return (
+            self.nodes_by_host if self.predict is None else [sorted(host_class.nodes) for host_class in self._class_of]
+        )
 
     @property
     def resources(self) -> list[Mapping[str, float]]:
@@ -191,39 +193,40 @@ class HostedGrid(NodeGrid):
         return [host_class.resources for host_class in self._class_of]
 
     @abstractmethod
-    def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
+    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
         """Build one job for each worker process. `shares` maps a worker to (round, {key: (node, task or message)})."""
 
     @abstractmethod
-    def send(self, job: NodeJob) -> Any:
+    def send_job(self, job: HostJob) -> Any:
         """Send a job to its worker process, and return a reference with which to wait for the result."""
 
-    def send_all(self, jobs: Sequence[NodeJob]) -> None:
+    def send_jobs(self, jobs: Sequence[HostJob]) -> None:
         """Send all jobs of a round to their worker processes, without waiting for the results."""
         for job in jobs:
-            job.reference = self.send(job)
+            job.reference = self.send_job(job)
 
     @abstractmethod
-    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
 
-    def whole(self, job: NodeJob, answer: Any) -> Any:
+    def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
         """Unpack a worker's result into (replies, seconds, published gossip models).
 
         Raise LostError if it is unreadable.
         """
         return answer
 
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Send each worker process the Flower messages for its nodes, in one call."""
         rounds = [int(message.metadata.group_id or 0) for message in batch.values()]  # a message's group is its round
-        self.hand_out(
-            max(rounds, default=0), {key: (self.node_of(message), message.content) for key, message in batch.items()}
+        self.assign_and_dispatch(
+            max(rounds, default=0),
+            {key: (self.get_destination_node(message), message.content) for key, message in batch.items()},
         )
 
-    def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
+    def assign_and_dispatch(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Assign a round's work, given as {key: (node, task or message)}, to worker processes and send it."""
-        host_of = self.assign_work(work.values())
+        host_of = self.choose_hosts(work.values())
         self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
 
     def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
@@ -231,15 +234,15 @@ class HostedGrid(NodeGrid):
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, request) in work.items():
             shares.setdefault(host, {})[key] = (node, request)
-        self._jobs.update({job.host: job for job in self.pack({h: (round, shares[h]) for h in sorted(shares)})})
+        self._jobs.update({job.host: job for job in self.build_jobs({h: (round, shares[h]) for h in sorted(shares)})})
         for job in self._jobs.values():
             self._mark_crashed(job)
-        self.send_all([*self._jobs.values()])
+        self.send_jobs([*self._jobs.values()])
 
-    def assign_work(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
+    def choose_hosts(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
         """Return the worker process of each node in this round: a fixed one, or one chosen to balance the load."""
         if self.predict is None:
-            return self.host_of
+            return self.host_by_node
         costs = {node: self.predict(node, request) for node, request in work}
         host_of: dict[int, int] = {}
         first = 0
@@ -251,13 +254,13 @@ class HostedGrid(NodeGrid):
             first += host_class.hosts
         return host_of
 
-    def _mark_crashed(self, job: NodeJob) -> None:
+    def _mark_crashed(self, job: HostJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
         crashed = self._crashed.get(job.round)
         if crashed:
             job.calls = [(node, records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls]
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Wait for the replies of all worker processes. If a worker without client state is lost, retry its job."""
         contents: dict[str, RecordDict] = {}
         seconds: dict[str, float] = {}
@@ -268,60 +271,62 @@ class HostedGrid(NodeGrid):
             published += references
             contents.update(zip(job.keys, replies, strict=True))
             seconds[f"host-{host}"] = host_seconds
-        self.served = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
+        self.nodes_run_by_host = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
         self._jobs.clear()
         self.host_seconds, self.published = seconds, published
         return {key: contents[key] for key in message_ids}
 
-    def _collect(self, job: NodeJob) -> Any:
+    def _collect(self, job: HostJob) -> Any:
         while True:
             try:
                 answer = self.hosts.wait(
                     job.reference, job.host, f"train in round {job.round}", self._compute_time_limit(job)
                 )
-                return self.whole(job, answer)
+                return self.unpack_host_reply(job, answer)
             except LostError as lost:
                 self._replace_host(job, lost)
                 if self.stateful:
-                    del self._jobs[job.host]  # Already replaced; `replace_lost` must wait only for the other hosts.
+                    del self._jobs[
+                        job.host
+                    ]  # Already replaced; `replace_lost_hosts` must wait only for the other hosts.
                     raise HostLostError(f"{lost}, together with its clients' stored updates") from lost
                 self._mark_crashed(job)
-                job.reference = self.send(job)
+                job.reference = self.send_job(job)
 
-    def _compute_time_limit(self, job: NodeJob) -> float | None:
+    def _compute_time_limit(self, job: HostJob) -> float | None:
         """Return the time limit of a job in seconds, or None without `client.timeout_s`.
 
         The limit leaves the worker enough time to time out slow clients itself: first in batches, then one by one.
         """
-        if self.timeout_s is None or not job.iterate_task_clients():
+        if self.timeout_s is None or not job.list_tasks_with_clients():
             return None
-        return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.iterate_task_clients())
+        return TIMEOUT_MARGIN_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.list_tasks_with_clients())
 
-    def _replace_host(self, job: NodeJob, lost: LostError) -> None:
+    def _replace_host(self, job: HostJob, lost: LostError) -> None:
         """Replace a lost worker process. If it is lost repeatedly, search for the clients that crash it.
 
         Raises
         ------
-        ClusterLostError, CapacityError : the host was lost `ATTEMPTS` times, and no client is the cause.
+        ClusterLostError, CapacityError : the host was lost `MAX_ATTEMPTS` times, and no client is the cause.
         """
-        self.emptied = self.stateful
+        self.has_lost_state = self.stateful
         self._losses[job.host, job.round] += 1
         attempts = self._losses[job.host, job.round]
         self._report_notice(str(lost), lost.kind, job)
         self.hosts.replace(job.host)
         self._report_notice(
-            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {ATTEMPTS})", "retry", job
+            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {MAX_ATTEMPTS})", "retry", job
         )
         # A timeout would happen again on a retry, so search for its cause at once.
-        if attempts < ATTEMPTS and lost.kind != "timeout":
+        if attempts < MAX_ATTEMPTS and lost.kind != "timeout":
             return
         culprits = self._find_crashing_clients(job)
         for client, (kind, text) in culprits.items():
             self._report_notice(f"client {client}: {kind}: {text}", "culprit", job)
-        if not culprits and attempts >= ATTEMPTS:
+        if not culprits and attempts >= MAX_ATTEMPTS:
             error = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             client_list = (
-                ", ".join(str(client) for _, clients in job.iterate_task_clients() for client in clients)
+                ", ".join(str(client) for _, clients in job.list_tasks_with_clients() for client in clients)
                 or "all of its nodes"
             )
             text = f"round {job.round}: a host was lost {attempts} times while it trained clients {client_list}: {lost}"
@@ -331,11 +336,11 @@ class HostedGrid(NodeGrid):
             # Stored by round, so that a round that is repeated after a rollback skips the same clients.
             self._crashed.setdefault(job.round, {}).update(culprits)
 
-    def _find_crashing_clients(self, job: NodeJob) -> dict[int, tuple[str, str]]:
+    def _find_crashing_clients(self, job: HostJob) -> dict[int, tuple[str, str]]:
         """Train a job's clients one by one as a trial, and return those that crash the worker process or time out."""
         culprits: dict[int, tuple[str, str]] = {}
-        limit = None if self.timeout_s is None else GRACE_S + self.timeout_s
-        for call, clients in job.iterate_task_clients():
+        limit = None if self.timeout_s is None else TIMEOUT_MARGIN_S + self.timeout_s
+        for call, clients in job.list_tasks_with_clients():
             for client in clients.tolist():
                 reference = self.train_single_client(job, call, client)
                 try:
@@ -345,16 +350,16 @@ class HostedGrid(NodeGrid):
                         text = f"took longer than {self.timeout_s} s (client.timeout_s), and its host had to be killed"
                         culprits[client] = "timeout", text
                     else:
-                        culprits[client] = "host", f"its host died {ATTEMPTS + 1} times while training it: {lost}"
+                        culprits[client] = "host", f"its host died {MAX_ATTEMPTS + 1} times while training it: {lost}"
                     self.hosts.replace(job.host)  # The next client needs a running host.
         return culprits
 
-    def _report_notice(self, text: str, kind: str, job: NodeJob) -> None:
+    def _report_notice(self, text: str, kind: str, job: HostJob) -> None:
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
-    def replace_lost(self) -> None:
+    def replace_lost_hosts(self) -> None:
         """Wait for the worker processes to finish their pending jobs, and replace those that have died or frozen."""
-        self.emptied = self.stateful
+        self.has_lost_state = self.stateful
         self.published = []
         jobs, self._jobs = self._jobs, {}
         for host, job in sorted(jobs.items()):
@@ -375,32 +380,32 @@ class HostedGrid(NodeGrid):
 
         If a worker without client state is lost, it is replaced and the call is retried.
         """
-        self.check_not_emptied(method)
-        shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
+        self.check_state_intact(method)
+        shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_by_host]
         # Start all calls before waiting for the first.
         calls = [self.hosts.call(host, "call_nodes", method, share) for host, share in enumerate(shares)]
         results: dict[int, Any] = {}
         for host, reference in enumerate(calls):
-            for attempt in range(1, ATTEMPTS + 1):
+            for attempt in range(1, MAX_ATTEMPTS + 1):
                 try:
                     results.update(self.hosts.wait_and_copy(reference, host, method))
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
                     # With a wait limit, the run is ending, and a new host would have nothing to save.
-                    if self.stateful or attempt == ATTEMPTS or self.hosts.limit_s is not None:
+                    if self.stateful or attempt == MAX_ATTEMPTS or self.hosts.limit_s is not None:
                         self._lost.add(host)
                         raise HostLostError(f"{lost}, during {method}") from lost
                     self.hosts.replace(host)
                     reference = self.hosts.call(host, "call_nodes", method, shares[host])
-        self.emptied = False
+        self.has_lost_state = False
         return dict(sorted(results.items()))
 
-    def one_node_per_host(self) -> list[int]:
+    def pick_one_node_per_host(self) -> list[int]:
         """Return the first node (group of clients) of each worker process."""
-        return [nodes[0] for nodes in self.nodes_of if nodes]
+        return [nodes[0] for nodes in self.nodes_by_host if nodes]
 
-    def limit_waiting(self, limit_s: float) -> None:
+    def set_wait_timeout(self, limit_s: float) -> None:
         """Limit every later wait for a worker process to `limit_s` seconds."""
         self.hosts.limit_s = limit_s
 
@@ -410,15 +415,15 @@ class HostedGrid(NodeGrid):
             "kind": self.kind,
             "nodes": self.num_nodes,
             "machines": self.hosts.machines,
-            "hosts": {f"host-{host}": nodes for host, nodes in enumerate(self.nodes_of)},
+            "hosts": {f"host-{host}": nodes for host, nodes in enumerate(self.nodes_by_host)},
             "training": self.hosts.training,
         }
 
-    def device_name(self) -> str:
+    def get_device_name(self) -> str:
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
         if self.device == "cpu":
             return "cpu"
-        calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_of))]
+        calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_by_host))]
         return ", ".join(
             sorted({self.hosts.wait_and_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
         )

@@ -25,11 +25,11 @@ def _reduce_record(record: Any) -> tuple[Any, ...]:
     return _rebuild_record, (_RECORD_TYPES.index(type(record)), dict(record.__dict__["_data"]))
 
 
-def register() -> None:
+def register_record_picklers() -> None:
     """Make this process pickle Flower's records by their contents only, which is faster. Any process can unpickle them.
 
     >>> import pickle
-    >>> register()
+    >>> register_record_picklers()
     >>> pickle.loads(pickle.dumps(RecordDict({"config": ConfigRecord({"round": 3})})))["config"]["round"]
     3
     """

@@ -14,8 +14,8 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from fedsim.backends import arrays
 from fedsim.core import Failure, Reply, Task
-from fedsim.core.client_hooks import NOTHING, Order
-from fedsim.core.messages import Assignment, BufferedWork
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
+from fedsim.core.messages import BufferedWork, JobAssignment
 from fedsim.core.sums import restore_request
 
 MODEL = "model"
@@ -25,34 +25,36 @@ REPLY = "reply"
 PARAMS = "params"
 SHARED = "shared:"
 VERSION = "version:"
-WORDS = "words"
+HEADER = "words"
 RAW = "raw"
 
 
-def build_model_record(params_record: ArrayRecord, order: Order) -> ArrayRecord:
+def build_model_record(params_record: ArrayRecord, order: ClientInstructions) -> ArrayRecord:
     """Return a Flower record with the model parameters and any other vectors that all clients receive in a round."""
     if not order.shared:
         return params_record
     shared = {SHARED + name: array for name, array in order.shared.items()}
-    return arrays.record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
+    return arrays.build_array_record(**{PARAMS: params_record[PARAMS].numpy(), **shared})
 
 
-def build_versions_record(task: Task) -> ArrayRecord:
+def build_model_versions_record(task: Task) -> ArrayRecord:
     """Return a Flower record for asynchronous training, with each model version in use and the vectors sent with it."""
     assert task.buffered is not None
     versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
-    for version, order in task.buffered.orders.items():
+    for version, order in task.buffered.instructions.items():
         versions |= {f"{VERSION}{version}:{name}": array for name, array in order.shared.items()}
-    return arrays.record(**{PARAMS: task.params, **versions})
+    return arrays.build_array_record(**{PARAMS: task.params, **versions})
 
 
 def _decode_buffered_work(header: Mapping[str, Any], model: Any) -> BufferedWork:
     orders = {
-        version: Order({name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate)
+        version: ClientInstructions(
+            {name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate
+        )
         for version, names, pull, rate in header["orders"]
     }
     models = {version: model[f"{VERSION}{version}"].numpy() for version in header["versions"]}
-    arrivals, ahead = (tuple(map(Assignment._make, header[key])) for key in ("arrivals", "ahead"))
+    arrivals, ahead = (tuple(map(JobAssignment._make, header[key])) for key in ("arrivals", "ahead"))
     return BufferedWork(arrivals, ahead, models, orders)
 
 
@@ -61,35 +63,38 @@ def encode_task(task: Task, model: Any) -> RecordDict:
     header: dict[str, Any] = {
         "round": task.round,
         "attempt": task.attempt,
-        "remember": task.remember,
-        "sums": [[name, *sum_request.options] for name, sum_request in task.sums.items()],
+        "remember": task.store_updates,
+        "sums": [[name, *sum_request.serialized_fields] for name, sum_request in task.sums.items()],
     }
     # The ids come first, where `clients` expects them.
     columns: list[npt.NDArray[Any]] = [task.clients.astype(np.int64, copy=False)]
     for sum_request in task.sums.values():
         columns += sum_request.coefficients
-    if not task.order.empty:
-        order = task.order
-        header["order"] = [list(order.numbers), order.pull, order.rate, order.silent]
-        columns += task.order.numbers.values()
-    if task.everyone is not None:
-        columns += [task.everyone.astype(np.int64, copy=False)]
+    if not task.instructions.is_empty:
+        order = task.instructions
+        header["order"] = [list(order.per_client), order.proximal_mu, order.lr_factor, order.skips_communication]
+        columns += task.instructions.per_client.values()
+    if task.all_clients is not None:
+        columns += [task.all_clients.astype(np.int64, copy=False)]
         header["everyone"] = True
     if task.receivers is not None:
         header["receivers"] = task.receivers.tolist()
     if task.offline is not None:
         header["offline"] = task.offline.tolist()
     if (work := task.buffered) is not None:
-        orders = [[version, [*order.shared], order.pull, order.rate] for version, order in work.orders.items()]
+        orders = [
+            [version, [*order.shared], order.proximal_mu, order.lr_factor]
+            for version, order in work.instructions.items()
+        ]
         header["buffered"] = {
             "arrivals": work.arrivals,
-            "ahead": work.ahead,
+            "ahead": work.early_jobs,
             "versions": [*work.models],
             "orders": orders,
         }
     header["lengths"] = [len(column) for column in columns]
     raw = b"".join(column.tobytes() for column in columns)
-    return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(header), RAW: raw})})
+    return RecordDict({MODEL: model, TASK: ConfigRecord({HEADER: json.dumps(header), RAW: raw})})
 
 
 def is_task(request: Task | RecordDict) -> bool:
@@ -97,12 +102,12 @@ def is_task(request: Task | RecordDict) -> bool:
     return isinstance(request, Task) or TASK in request
 
 
-def clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
+def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
     """Return the ids of the clients that a training task, plain or encoded, may train, in ascending order."""
     if isinstance(request, Task):
-        return request.trainees
+        return request.clients_to_train
     header, columns = _read_header_and_columns(request)
-    return decode_task(request).trainees if "buffered" in header else columns[0].view(np.int64)
+    return decode_task(request).clients_to_train if "buffered" in header else columns[0].view(np.int64)
 
 
 def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
@@ -112,12 +117,12 @@ def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple
     """
     if not is_task(request):
         return request
-    failed = [(client, *failures[client]) for client in clients(request).tolist() if client in failures]
+    failed = [(client, *failures[client]) for client in read_task_clients(request).tolist() if client in failures]
     if isinstance(request, Task):
-        return replace(request, struck=tuple(Failure(*failure) for failure in failed))
+        return replace(request, crashed=tuple(Failure(*failure) for failure in failed))
     config_record: Any = request[TASK]
-    header = {**json.loads(config_record[WORDS]), "struck": failed}
-    return RecordDict({**request, TASK: ConfigRecord({WORDS: json.dumps(header), RAW: config_record[RAW]})})
+    header = {**json.loads(config_record[HEADER]), "struck": failed}
+    return RecordDict({**request, TASK: ConfigRecord({HEADER: json.dumps(header), RAW: config_record[RAW]})})
 
 
 def decode_task(content: RecordDict) -> Task:
@@ -127,22 +132,22 @@ def decode_task(content: RecordDict) -> Task:
     columns = iter(block)
     clients = next(columns).view(np.int64)
     sums = {name: restore_request(options, columns) for name, *options in header["sums"]}
-    order = NOTHING
+    order = NO_INSTRUCTIONS
     if "order" in header:
         shared = {name.removeprefix(SHARED): array.numpy() for name, array in model.items() if name.startswith(SHARED)}
-        numbers, *others = header["order"]  # The other fields of `Order`: pull, rate, silent.
-        order = Order(shared, {name: next(columns) for name in numbers}, *others)
+        numbers, *others = header["order"]  # The other fields of `ClientInstructions`: pull, rate, silent.
+        order = ClientInstructions(shared, {name: next(columns) for name in numbers}, *others)
     return Task(
         round=header["round"],
         params=model[PARAMS].numpy(),
         clients=clients,
         sums=sums,
-        remember=header["remember"],
+        store_updates=header["remember"],
         attempt=header["attempt"],
-        struck=tuple(Failure(client, kind, text) for client, kind, text in header.get("struck", ())),
-        order=order,
+        crashed=tuple(Failure(client, kind, text) for client, kind, text in header.get("struck", ())),
+        instructions=order,
         # The last column, after those of the order.
-        everyone=next(columns).view(np.int64) if "everyone" in header else None,
+        all_clients=next(columns).view(np.int64) if "everyone" in header else None,
         buffered=_decode_buffered_work(header["buffered"], model) if "buffered" in header else None,
         receivers=np.array(header["receivers"], np.int64) if "receivers" in header else None,
         offline=np.array(header["offline"], np.int64) if "offline" in header else None,
@@ -163,14 +168,16 @@ def encode_reply(reply: Reply) -> RecordDict:
     raw = b"".join(
         [reply.clients.astype(np.int64, copy=False).tobytes(), *(array.tobytes() for array in reply.scalars)]
     )
-    return RecordDict({SUMS: arrays.record(**reply.sums), REPLY: ConfigRecord({WORDS: json.dumps(header), RAW: raw})})
+    return RecordDict(
+        {SUMS: arrays.build_array_record(**reply.sums), REPLY: ConfigRecord({HEADER: json.dumps(header), RAW: raw})}
+    )
 
 
 def decode_reply(content: RecordDict) -> Reply:
     """Decode a node's reply to a training task from the Flower records that `encode_reply` produced."""
     config_record: Any = content[REPLY]
     sums: Any = content[SUMS]
-    header = json.loads(config_record[WORDS])
+    header = json.loads(config_record[HEADER])
     ends = [0, *accumulate(header["scalars"])]
     numbers = np.frombuffer(
         config_record[RAW][len(config_record[RAW]) - 4 * ends[-1] :], np.float32
@@ -195,30 +202,30 @@ def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[
     These take only two entries of the record, because Flower checks the type of every entry.
     """
     config_record: Any = content[TASK]
-    header: dict[str, Any] = json.loads(config_record[WORDS])
+    header: dict[str, Any] = json.loads(config_record[HEADER])
     block = np.frombuffer(config_record[RAW], np.float64)
     ends = [0, *accumulate(header["lengths"])]
     return header, [block[first:end] for first, end in pairwise(ends)]
 
 
-RECORD = "peer"
+ACTION_RECORD = "peer"
 
 
-def pack(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
+def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
     """Encode a request or reply as a Flower record: the name of an action, JSON values and one-dimensional arrays.
 
-    >>> unpack(pack("merge", {"round": 3}, clients=np.array([1, 2])))
+    >>> decode_action(encode_action("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})
     """
     config: dict[str, Any] = {"action": action, "told": json.dumps(fields)}
     for name, values in arrays.items():
         config[f"{values.dtype.str}|{name}"] = values.tobytes()  # The key holds the dtype.
-    return RecordDict({RECORD: ConfigRecord(config)})
+    return RecordDict({ACTION_RECORD: ConfigRecord(config)})
 
 
-def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
+def decode_action(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
     """Return the action's name, the JSON values and the arrays from a Flower record that `encode_action` produced."""
-    config = content.config_records[RECORD]
+    config = content.config_records[ACTION_RECORD]
     arrays = {}
     for key, value in config.items():
         dtype, bar, name = key.rpartition("|")
@@ -228,20 +235,20 @@ def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDAr
     return str(config["action"]), json.loads(str(config["told"])), arrays
 
 
-def pack_values(action: str, values: Sequence[Any]) -> RecordDict:
+def encode_call_values(action: str, values: Sequence[Any]) -> RecordDict:
     """Encode the arguments or results of a remote call as a Flower record. Each is an array or a JSON value.
 
-    >>> unpack_values(pack_values("read", [3, np.array([[1, 2]])]))
+    >>> decode_call_values(encode_call_values("read", [3, np.array([[1, 2]])]))
     [3, array([[1, 2]])]
     """
     arrays = {str(index): value for index, value in enumerate(values) if isinstance(value, np.ndarray)}
     plain = [value.shape if isinstance(value, np.ndarray) else value for value in values]
-    return pack(action, {"values": plain}, **arrays)
+    return encode_action(action, {"values": plain}, **arrays)
 
 
-def unpack_values(content: RecordDict) -> list[Any]:
+def decode_call_values(content: RecordDict) -> list[Any]:
     """Return the arguments or results of a remote call from a Flower record that `encode_call_values` produced."""
-    _, fields, arrays = unpack(content)
+    _, fields, arrays = decode_action(content)
     values = enumerate(fields["values"])
     return [arrays[str(index)].reshape(value) if str(index) in arrays else value for index, value in values]
 

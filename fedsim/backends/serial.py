@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, SentWork, Work
-from fedsim.backends.host import HostPlan, Publications
+from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork, SentWork
+from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
 from fedsim.core import ClientData
@@ -19,20 +19,20 @@ class SerialGrid(NodeGrid):
     """Trains all clients in the calling process, one node (group of clients) after the other, without serialization."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
-    near: ClassVar[bool] = True
+    has_local_nodes: ClassVar[bool] = True
 
-    def __init__(self, plan: HostPlan, data: ClientData, num_nodes: int) -> None:
+    def __init__(self, plan: HostSettings, data: ClientData, num_nodes: int) -> None:
         super().__init__(num_nodes)
         self.host = self.host_type(plan, data, range(num_nodes))
-        self.served = {"serial": [*range(num_nodes)]}
+        self.nodes_run_by_host = {"serial": [*range(num_nodes)]}
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
-        self._published: Publications = {}
+        self._published: PublishedModels = {}
 
-    def send_work(self, work: Work) -> SentWork:
+    def send_work(self, work: RoundWork) -> SentWork:
         """Store a round's training tasks. The clients train only when `collect` is called."""
         return SentWork(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
-    def begin(self, sent: SentWork) -> list[StartedTask]:
+    def begin_tasks(self, sent: SentWork) -> list[StartedTask]:
         """Start the tasks that were sent, so that their clients can train in one batch with those of other runs."""
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
@@ -41,15 +41,17 @@ class SerialGrid(NodeGrid):
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
-        started = self.begin(sent)
+        started = self.begin_tasks(sent)
         replies = list(finish_tasks(started, self.host.streams.train(collect_lanes(started))))
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Queue Flower messages. They are processed only when their replies are requested."""
-        self._waiting.update({key: (self.node_of(message), message.content) for key, message in batch.items()})
+        self._waiting.update(
+            {key: (self.get_destination_node(message), message.content) for key, message in batch.items()}
+        )
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Process the queued Flower messages in ascending node order, and return the replies by message id."""
         ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
         calls = [self._waiting.pop(key) for key in ordered]
@@ -62,7 +64,7 @@ class SerialGrid(NodeGrid):
         results: dict[int, Any] = self.host.call_nodes(method, arguments)
         return results
 
-    def one_node_per_host(self) -> list[int]:
+    def pick_one_node_per_host(self) -> list[int]:
         """Return node 0, which stands for the only process of the serial backend."""
         return [0]
 

@@ -29,9 +29,9 @@ _segment_ids = count()
 class SharedArrayRef:
     """The location of an array in shared memory: the owner's process id, the segment, and the byte offset in it."""
 
-    process: int
-    file: int
-    edition: int
+    pid: int
+    fd: int
+    segment_id: int
     capacity: int
     offset: int
     dtype: str
@@ -97,15 +97,15 @@ class SharedMemoryReader:
         ------
         OSError, ValueError : this process cannot access the segment.
         """
-        segment_id, memory = self._mapped.get(location.process, (-1, None))
-        if memory is None or segment_id != location.edition:
-            file = os.open(f"/proc/{location.process}/fd/{location.file}", os.O_RDONLY | os.O_CLOEXEC)
+        segment_id, memory = self._mapped.get(location.pid, (-1, None))
+        if memory is None or segment_id != location.segment_id:
+            file = os.open(f"/proc/{location.pid}/fd/{location.fd}", os.O_RDONLY | os.O_CLOEXEC)
             try:
                 # Map the whole segment, because later arrays will be written to it too.
                 memory = mmap.mmap(file, location.capacity, prot=mmap.PROT_READ)
             finally:
                 os.close(file)  # The mapping stays valid without the descriptor.
-            self._mapped[location.process] = location.edition, memory
+            self._mapped[location.pid] = location.segment_id, memory
         # For shape () the product is 1, and it would be a float without `dtype`.
         size = int(np.prod(location.shape, dtype=np.int64))
         return np.frombuffer(memory, np.dtype(location.dtype), size, location.offset).reshape(location.shape)

@@ -22,11 +22,11 @@ PROXIMAL_MU = "proximal-mu"
 
 def to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
     """Return a flat parameter vector as one Flower array per tensor."""
-    return arrays.record(**layout.views(params))
+    return arrays.build_array_record(**layout.split_into_views(params))
 
 
 @dataclass(frozen=True)
-class StockInstruction:
+class TrainInstruction:
     """The training request that a built-in Flower strategy sends to a client.
 
     `params` is the flat vector of the model's parameters, followed by its buffers. `proximal_mu` comes from FedProx,
@@ -39,7 +39,7 @@ class StockInstruction:
     clipping_norm: float | None = None
 
 
-def decode(content: RecordDict, layout: Layout) -> StockInstruction:
+def decode_instruction(content: RecordDict, layout: Layout) -> TrainInstruction:
     """Decode the model and the settings from the training message of a built-in Flower strategy."""
     (model,) = (record for name, record in content.array_records.items() if name != BUFFERS)
     (config,) = content.config_records.values()
@@ -49,12 +49,12 @@ def decode(content: RecordDict, layout: Layout) -> StockInstruction:
     params = layout.flatten({name: array.numpy() for name, array in model.items()})
     if BUFFERS in content:
         params = np.concatenate([params, content.array_records[BUFFERS][BUFFERS].numpy()])
-    return StockInstruction(int(str(config[ROUND])), params, mu, norm)
+    return TrainInstruction(int(str(config[ROUND])), params, mu, norm)
 
 
-def encode(
+def encode_train_reply(
     layout: Layout,
-    instruction: StockInstruction,
+    instruction: TrainInstruction,
     delta: Parameters,
     examples: int,
     loss: float,
@@ -73,10 +73,10 @@ def encode(
         metrics[KEY_NORM_BIT] = int(clipped)
     content = RecordDict({ARRAYS: to_named_arrays(layout, trained[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
-        content[BUFFERS] = arrays.record(**{BUFFERS: buffers})
+        content[BUFFERS] = arrays.build_array_record(**{BUFFERS: buffers})
     return content
 
 
 def encode_failure(failure: Failure) -> RecordDict:
     """Encode the reply of a client that failed. fedsim removes such replies before Flower's strategy aggregates."""
-    return records.pack("failed", asdict(failure))
+    return records.encode_action("failed", asdict(failure))

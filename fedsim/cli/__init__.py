@@ -52,9 +52,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
 }
 """For each command, its function as `module:function` and its summary in `fedsim --help`."""
 
-INTERRUPTED = 130
-BROKEN_PIPE = 141
-WRITE_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
+INTERRUPTED_EXIT_CODE = 130
+BROKEN_PIPE_EXIT_CODE = 141
+DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 """The error numbers with which writing to stdout fails on a full or faulty disk."""
 
 
@@ -81,7 +81,7 @@ _commands = LazyCommandGroup(
             callback=_print_version,
             help="Print the version and exit.",
         ),
-        *completion.options(),
+        *completion.build_completion_options(),
     ],
 )
 
@@ -113,7 +113,7 @@ def _drop_output() -> None:
 
 
 def _run_command(args: Sequence[str] | None) -> int:
-    exit_code = completion.answer_request(_commands)
+    exit_code = completion.print_requested_completions(_commands)
     if exit_code is not None:
         return exit_code
     try:
@@ -135,14 +135,14 @@ def _run_command(args: Sequence[str] | None) -> int:
         return stop.exit_code
     except click.Abort:
         click.echo("interrupted", err=True)
-        return INTERRUPTED
+        return INTERRUPTED_EXIT_CODE
     except BrokenPipeError:  # The reader closed the pipe, as in `fedsim list | head -1`.
         _drop_output()
-        return BROKEN_PIPE
+        return BROKEN_PIPE_EXIT_CODE
     except OSError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             if error.filename is None:
-                if error.errno not in WRITE_FAILURES:  # Any other error without a file name is a bug in fedsim.
+                if error.errno not in DISK_ERRNOS:  # Any other error without a file name is a bug in fedsim.
                     raise
                 _drop_output()
             click.echo(f"{error.filename or 'the output'}: {error.strerror}", err=True)

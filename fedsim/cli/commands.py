@@ -17,13 +17,13 @@ from typer.models import ArgumentInfo
 from fedsim.core import ScenarioError
 from fedsim.system.files import check_path
 
-Table = Mapping[str, tuple[str, str]]
+CommandTable = Mapping[str, tuple[str, str]]
 
 
 class LazyCommandGroup(click.Group):
     """A Click command group that imports a command only when needed, given a table of `module:function` names."""
 
-    def __init__(self, table: Table, **options: Any) -> None:
+    def __init__(self, table: CommandTable, **options: Any) -> None:
         super().__init__(**options)
         self.table = table
 

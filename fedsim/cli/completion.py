@@ -14,12 +14,12 @@ import click
 from fedsim.core import DiskError
 
 SHELLS = ("bash", "zsh", "fish", "powershell", "pwsh")
-VARIABLE = "_FEDSIM_COMPLETE"
+COMPLETION_VARIABLE = "_FEDSIM_COMPLETE"
 """The environment variable through which a shell script requests completions."""
 _CURRENT_SHELL = "current"
 
 
-def options() -> list[click.Option]:
+def build_completion_options() -> list[click.Option]:
     """Return the Click options `--install-completion` and `--show-completion`, which take an optional shell name."""
     return [
         _build_option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
@@ -27,15 +27,15 @@ def options() -> list[click.Option]:
     ]
 
 
-def answer_request(commands: click.Command) -> int | None:
+def print_requested_completions(commands: click.Command) -> int | None:
     """Print the completions that a shell requested and return the exit code. Return None if there is no request."""
-    request = os.environ.get(VARIABLE)
+    request = os.environ.get(COMPLETION_VARIABLE)
     if not request:
         return None
     from typer.completion import get_completion_inspect_parameters, shell_complete
 
     get_completion_inspect_parameters()  # Registers Typer's shell classes with Click.
-    return shell_complete(commands, {}, "fedsim", VARIABLE, request)
+    return shell_complete(commands, {}, "fedsim", COMPLETION_VARIABLE, request)
 
 
 def _build_option(name: str, text: str) -> click.Option:

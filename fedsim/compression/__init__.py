@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from fedsim.compression.plugin import EXTENSION_POINT
 from fedsim.core.codec import Codec
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 
 
@@ -28,7 +28,7 @@ def catalogue() -> dict[str, type[Any]]:
     >>> sorted(catalogue())
     ['float16', 'log', 'none', 'qsgd', 'randk', 'sign', 'topk']
     """
-    return discover(__name__, __path__, "codec")
+    return discover_config_classes(__name__, __path__, "codec")
 
 
 AnyCodec = Annotated[Codec, OneOf("codec", catalogue, EXTENSION_POINT)]

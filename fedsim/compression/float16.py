@@ -9,7 +9,7 @@ import numpy as np
 
 from fedsim.core.codec import Codec, Row
 
-LARGEST = 65504.0
+FLOAT16_MAX = 65504.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,10 +22,10 @@ class Float16(Codec):
 
     codec: Literal["float16"] = "float16"
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Return the vector rounded to float16, in its original dtype."""
-        return np.clip(vector, -LARGEST, LARGEST).astype(np.float16).astype(vector.dtype)
+        return np.clip(vector, -FLOAT16_MAX, FLOAT16_MAX).astype(np.float16).astype(vector.dtype)
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return the compressed size: 2 bytes per entry."""
         return 2 * size

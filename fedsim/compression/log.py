@@ -21,7 +21,7 @@ class Log(Codec):
     Within the range, the relative error is at most e^(1 / (2 s)) - 1: 6.45 % with 8 bits and 3.2 % with 9. Magnitudes
     outside the range are clipped to it.
 
-    >>> Log(bits=9).code(np.array([1.0, 3.7, -3.7, 0.0]), np.random.default_rng(0)).round(5).tolist()
+    >>> Log(bits=9).compress(np.array([1.0, 3.7, -3.7, 0.0]), np.random.default_rng(0)).round(5).tolist()
     [1.0, 3.71545, -3.71545, 0.0]
     """
 
@@ -29,7 +29,7 @@ class Log(Codec):
     bits: Annotated[int, Ge(5), Le(16)] = 8
     """Bits per entry. Each additional bit halves the error."""
 
-    def places(self, vector: Row) -> Row:
+    def compute_log_levels(self, vector: Row) -> Row:
         """Return the quantization level of each entry: the rounded, scaled logarithm of its magnitude.
 
         No entry may be 0.
@@ -40,12 +40,14 @@ class Log(Codec):
         )
         return levels
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Return the vector with each magnitude rounded to the nearest level of the logarithmic scale."""
         quantized, nonzero = np.zeros_like(vector), vector != 0
-        quantized[nonzero] = np.sign(vector[nonzero]) * np.exp(self.places(vector[nonzero]) / 2.0 ** (self.bits - 5))
+        quantized[nonzero] = np.sign(vector[nonzero]) * np.exp(
+            self.compute_log_levels(vector[nonzero]) / 2.0 ** (self.bits - 5)
+        )
         return quantized
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return the compressed size: `bits` per entry, rounded up to whole bytes."""
         return ceil(size * self.bits / 8)

@@ -11,28 +11,28 @@ from fedsim.core.codec import VALUE_BYTES, Codec, Row
 
 
 @dataclass(frozen=True, kw_only=True)
-class Nothing(Codec):
+class NoCompression(Codec):
     """No compression: 4 bytes per entry."""
 
     codec: Literal["none"] = "none"
     unbiased: ClassVar[bool] = True
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Return the vector unchanged."""
         return vector
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return the uncompressed size: 4 bytes per entry."""
         return VALUE_BYTES * size
 
-    def whole(self, size: int) -> bool:
+    def is_lossless(self, size: int) -> bool:
         """Return True, because this codec is lossless."""
         return True
 
-    def variance(self, size: int) -> float:
+    def get_variance_bound(self, size: int) -> float:
         """Return the variance bound omega, which is 0 without compression."""
         return 0.0
 
-    def contraction(self, size: int) -> float:
+    def get_contraction_factor(self, size: int) -> float:
         """Return the contraction factor, which is 1 without compression."""
         return 1.0

@@ -11,7 +11,7 @@ from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-CALLED = ("nbytes", "whole", "variance", "contraction", "problems", "fits")
+GUARDED_METHODS = ("nbytes", "whole", "variance", "contraction", "problems", "fits")
 """The methods besides `code` that a run calls. An error in one is reported with the user's file and line."""
 
 
@@ -29,7 +29,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return decoded
 
     return build_plugin_config(
-        extension_point, plugin_ref, "codec", cls, methods={"code": checked_compress}, guard=CALLED
+        extension_point, plugin_ref, "codec", cls, methods={"code": checked_compress}, wrapped_methods=GUARDED_METHODS
     )
 
 

@@ -27,11 +27,11 @@ class Qsgd(Codec):
     levels: Annotated[int, Ge(1), Le(2**20)] = 7
     """The number of positive levels s. 1 level takes 2 bits per entry, 7 take 4 bits, and 127 take 8 bits."""
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Round each entry at random to one of the two nearest quantization levels, so that the result is unbiased."""
         as_float64 = vector.astype(np.float64)
         norm = vector.dtype.type(sqrt(float((as_float64 * as_float64).sum())))
-        noise = chance.random(len(vector))
+        noise = generator.random(len(vector))
         if norm == 0:
             return np.zeros_like(vector)
         level = np.floor(self.levels * (np.abs(as_float64) / float(norm)) + noise)
@@ -39,10 +39,10 @@ class Qsgd(Codec):
         quantized: Row = (np.sign(vector) * (level * (float(norm) / self.levels))).astype(vector.dtype)
         return quantized
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return the compressed size: 4 bytes for the norm, plus ceil(log2(2 * levels + 1)) bits per entry."""
         return VALUE_BYTES + ceil(size * ceil(log2(2 * self.levels + 1)) / 8)
 
-    def variance(self, size: int) -> float:
+    def get_variance_bound(self, size: int) -> float:
         """Return a bound on the relative variance of QSGD's error: min(size/levels^2, sqrt(size)/levels)."""
         return min(size / self.levels**2, sqrt(size) / self.levels)

@@ -24,7 +24,7 @@ class RandK(Codec):
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
     """The number of entries to keep (an integer), or their fraction (a float), rounded to at least one entry."""
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Keep k random entries of the vector, multiplied by length / k so that the result is unbiased.
 
         Zero the others.
@@ -32,24 +32,24 @@ class RandK(Codec):
         size, num_kept = len(vector), count_kept_entries(self.k, len(vector))
         if num_kept >= size:
             return vector
-        indices = chance.choice(size, num_kept, replace=False, shuffle=False)  # the order does not matter
+        indices = generator.choice(size, num_kept, replace=False, shuffle=False)  # the order does not matter
         sparse = np.zeros_like(vector)
         sparse[indices] = vector[indices] * vector.dtype.type(size / num_kept)
         return sparse
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
         num_kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
-    def whole(self, size: int) -> bool:
+    def is_lossless(self, size: int) -> bool:
         """Return whether all entries are kept, so that compression is lossless."""
         return count_kept_entries(self.k, size) >= size
 
-    def variance(self, size: int) -> float:
+    def get_variance_bound(self, size: int) -> float:
         """Return the relative variance of the compression error when k of `size` entries are kept: size / k - 1."""
         return size / count_kept_entries(self.k, size) - 1.0
 
-    def fits(self, size: int) -> str | None:
+    def find_length_problem(self, size: int) -> str | None:
         """Return an error message if k exceeds the vector's size, else None."""
         return check_k_fits_length(self.k, size)

@@ -18,22 +18,22 @@ class Sign(Codec):
     Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019. The contraction is at least 1/d. A vector takes one
     bit per entry plus 4 bytes for the scale.
 
-    >>> Sign().code(np.array([1.0, -3.0, 0.5, -1.5]), np.random.default_rng(0)).tolist()
+    >>> Sign().compress(np.array([1.0, -3.0, 0.5, -1.5]), np.random.default_rng(0)).tolist()
     [1.5, -1.5, 1.5, -1.5]
     """
 
     codec: Literal["sign"] = "sign"
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Replace each entry of the vector with its sign times the mean absolute value of all entries."""
         scale = vector.dtype.type(np.abs(vector).sum(dtype=np.float64) / max(1, len(vector)))
         compressed: Row = np.where(vector < 0, -scale, scale)
         return compressed
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return 4 bytes for the scale plus one bit per entry."""
         return VALUE_BYTES + ceil(size / 8)
 
-    def contraction(self, size: int) -> float:
+    def get_contraction_factor(self, size: int) -> float:
         """Return the fraction of a vector's squared norm that sign compression always preserves: 1 / size."""
         return 1.0 / size

@@ -18,7 +18,7 @@ class TopK(Codec):
     Ties go to the lower index. The contraction is k/d (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory",
     NeurIPS 2018, lemma A.1). Each kept entry takes 8 bytes for its value and index.
 
-    >>> TopK(k=2).code(np.array([1.0, -3.0, 3.0, 3.0]), np.random.default_rng(0)).tolist()
+    >>> TopK(k=2).compress(np.array([1.0, -3.0, 3.0, 3.0]), np.random.default_rng(0)).tolist()
     [0.0, -3.0, 3.0, 0.0]
     """
 
@@ -26,7 +26,7 @@ class TopK(Codec):
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
     """The number of entries to keep (an integer), or their fraction (a float), rounded to at least one entry."""
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Keep the k entries of the vector that have the largest magnitude, and set the others to zero."""
         num_kept = count_kept_entries(self.k, len(vector))
         if num_kept >= len(vector):
@@ -38,19 +38,19 @@ class TopK(Codec):
         above[equal] = True
         return np.where(above, vector, vector.dtype.type(0))
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
         num_kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
-    def whole(self, size: int) -> bool:
+    def is_lossless(self, size: int) -> bool:
         """Return whether all entries are kept, so that compression is lossless."""
         return count_kept_entries(self.k, size) >= size
 
-    def contraction(self, size: int) -> float:
+    def get_contraction_factor(self, size: int) -> float:
         """Return the fraction of a vector's squared norm that top-k preserves in the worst case: k / size."""
         return count_kept_entries(self.k, size) / size
 
-    def fits(self, size: int) -> str | None:
+    def find_length_problem(self, size: int) -> str | None:
         """Return an error message if k exceeds the vector's size, else None."""
         return check_k_fits_length(self.k, size)

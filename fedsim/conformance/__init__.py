@@ -4,100 +4,100 @@ Each check is a function that takes a component and returns a `Verdict`: whether
 observed. You can call the checks from your own tests.
 
 >>> from fedsim.strategies.fedavg import FedAvg
->>> all(check(FedAvg()).holds for check in LAWS)
+>>> all(check(FedAvg()).holds for check in RULE_CHECKS)
 True
 """
 
 from fedsim.conformance import processes, work
-from fedsim.conformance.codecs import CODEC_LAWS
+from fedsim.conformance.codecs import CODEC_CHECKS
 from fedsim.conformance.corrections import (
+    check_claimed_convergence,
     check_clients_independent,
-    check_exact_convergence,
+    check_first_round_uncorrected,
+    check_reaches_optimum,
+    check_running_means,
     check_state_while_absent,
     check_zero_strength,
-    controls_are_means,
-    first_round_is_the_rules,
-    reaches_the_optimum,
 )
-from fedsim.conformance.play import Law, Moment, Problem, Verdict, play
+from fedsim.conformance.play import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
 from fedsim.conformance.rules import (
-    bits_repeat,
+    check_empty_rounds,
+    check_fixed_state_keys,
     check_no_mutation,
-    goes_on_from_its_state,
-    keys_are_fixed,
-    survives_empty_rounds,
+    check_repeatable,
+    check_resumable,
 )
 from fedsim.conformance.sums import (
     check_coefficients_independent,
     check_sums_across_nodes,
+    check_unbiased,
     check_update_is_linear,
-    is_unbiased,
 )
-from fedsim.conformance.symmetries import check_renumbering, check_scaling, place_does_not_matter
+from fedsim.conformance.symmetries import check_renumbering, check_scaling, check_translation
 
-LAWS: tuple[Law, ...] = (
+RULE_CHECKS: tuple[RuleCheck, ...] = (
     # First, so that a division by an empty cohort is reported here and not by the other checks that it also breaks.
-    survives_empty_rounds,
-    bits_repeat,
+    check_empty_rounds,
+    check_repeatable,
     check_no_mutation,
-    keys_are_fixed,
-    goes_on_from_its_state,
+    check_fixed_state_keys,
+    check_resumable,
     check_coefficients_independent,
     check_sums_across_nodes,
     check_update_is_linear,
-    is_unbiased,
+    check_unbiased,
     check_renumbering,
-    place_does_not_matter,
+    check_translation,
     check_scaling,
 )
 """The checks for every aggregation rule."""
-CORRECTION_LAWS: tuple[Law, ...] = (first_round_is_the_rules, controls_are_means, reaches_the_optimum)
+CORRECTION_CHECKS: tuple[RuleCheck, ...] = (check_first_round_uncorrected, check_running_means, check_reaches_optimum)
 """The checks for a drift correction, including exact convergence whether or not the correction claims it."""
-CLAIMED: tuple[Law, ...] = (
-    first_round_is_the_rules,
-    controls_are_means,
+CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
+    check_first_round_uncorrected,
+    check_running_means,
     check_zero_strength,
     check_state_while_absent,
     check_clients_independent,
-    check_exact_convergence,
+    check_claimed_convergence,
 )
 """The checks for a drift correction, limited to the properties that it claims."""
-PROCESS_LAWS = (
+PARTICIPATION_CHECKS = (
     processes.check_repeatable,
-    processes.order_does_not_matter,
+    processes.check_round_order,
     processes.check_client_ids,
     processes.check_global_generators_unused,
     processes.check_cohorts_are_copies,
     processes.check_frequencies,
 )
 """The checks for a participation process."""
-WORK_LAWS = (
-    work.is_seeded,
+LOCAL_TRAINING_CHECKS = (
+    work.check_repeatable,
     work.check_global_generators_unused,
-    work.has_a_shape,
-    work.goes_on_from_its_state,
+    work.check_update_shape,
+    work.check_resumable,
     work.check_repeatable_from_state,
     work.check_clients_independent,
 )
 """The checks for custom local training (`client.work`)."""
 
 __all__ = [
-    "CLAIMED",
-    "CODEC_LAWS",
-    "CORRECTION_LAWS",
-    "LAWS",
-    "PROCESS_LAWS",
-    "WORK_LAWS",
-    "Law",
-    "Moment",
-    "Problem",
+    "CODEC_CHECKS",
+    "CORRECTION_CHECKS",
+    "CORRECTION_CLAIM_CHECKS",
+    "LOCAL_TRAINING_CHECKS",
+    "PARTICIPATION_CHECKS",
+    "RULE_CHECKS",
+    "QuadraticProblem",
+    "RuleCheck",
+    "SimulationState",
     "Verdict",
-    "bits_repeat",
-    "controls_are_means",
-    "first_round_is_the_rules",
-    "goes_on_from_its_state",
-    "keys_are_fixed",
-    "play",
-    "reaches_the_optimum",
-    "survives_empty_rounds",
+    "check_empty_rounds",
+    "check_first_round_uncorrected",
+    "check_fixed_state_keys",
+    "check_reaches_optimum",
+    "check_repeatable",
+    "check_resumable",
+    "check_running_means",
+    "simulate",
 ]

@@ -15,20 +15,20 @@ DRAWS, SIZE, DEVIATIONS = 4000, 12, 5.0
 
 
 def _build_test_vectors(size: int = SIZE) -> list[Row]:
-    drawn = rng.stream(1, "codec laws").standard_normal((3, size))
+    drawn = rng.create_generator(1, "codec laws").standard_normal((3, size))
     return [*drawn.astype(np.float32), np.linspace(-1.0, 1.0, size, dtype=np.float32) ** 3]
 
 
 def _compress(codec: Codec, vector: Row, draw: int) -> Row:
-    return np.array(codec.code(vector.copy(), rng.stream(2, "codec laws", draw)))
+    return np.array(codec.compress(vector.copy(), rng.create_generator(2, "codec laws", draw)))
 
 
 @named_check("Keyed")
-def is_keyed(codec: Codec) -> Verdict:
+def check_repeatable(codec: Codec) -> Verdict:
     """Check that a codec gives identical output for the same seed, and does not modify its input."""
     for vector in _build_test_vectors():
         copy = vector.copy()
-        first, second = (np.array(codec.code(copy, rng.stream(2, "codec laws", 7))) for _ in range(2))
+        first, second = (np.array(codec.compress(copy, rng.create_generator(2, "codec laws", 7))) for _ in range(2))
         if first.shape != vector.shape:
             return Verdict("is_keyed", False, f"the output has shape {first.shape}, the input {vector.shape}")
         if first.tobytes() != second.tobytes():
@@ -39,7 +39,7 @@ def is_keyed(codec: Codec) -> Verdict:
 
 
 @named_check("Finite")
-def is_finite(codec: Codec) -> Verdict:
+def check_finite_output(codec: Codec) -> Verdict:
     """Check that a codec decodes zeros to zeros, and finite input to finite output."""
     zeros = _compress(codec, np.zeros(SIZE, np.float32), 1)
     if zeros.any():
@@ -55,7 +55,7 @@ def is_finite(codec: Codec) -> Verdict:
 def check_message_sizes(codec: Codec) -> Verdict:
     """Check that a codec's message sizes are positive integers that do not decrease with the vector's length."""
     sizes = [SIZE, 100, 1000, 10_000]
-    counts = [codec.nbytes(size) for size in sizes]
+    counts = [codec.count_bytes(size) for size in sizes]
     is_valid = all(isinstance(count, int) and count > 0 for count in counts) and counts == sorted(counts)
     return Verdict("counts_bytes", is_valid, f"vectors of lengths {sizes} take {counts} bytes")
 
@@ -63,7 +63,7 @@ def check_message_sizes(codec: Codec) -> Verdict:
 @named_check("Whole")
 def check_lossless(codec: Codec) -> Verdict:
     """Check that a codec that claims to be lossless returns a bitwise identical vector."""
-    if not codec.whole(SIZE):
+    if not codec.is_lossless(SIZE):
         return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
     same = all(_compress(codec, vector, 1).tobytes() == vector.tobytes() for vector in _build_test_vectors())
     return Verdict("passes_whole_vectors", same, "compared 4 vectors before and after compression")
@@ -88,7 +88,7 @@ def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
 
 
 @named_check("Unbiased")
-def is_unbiased_where_claimed(codec: Codec) -> Verdict:
+def check_unbiased(codec: Codec) -> Verdict:
     """Check that a codec that claims to be unbiased is so, within 5 standard errors over 4,000 draws."""
     if not codec.unbiased:
         return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
@@ -97,13 +97,13 @@ def is_unbiased_where_claimed(codec: Codec) -> Verdict:
 
 
 @named_check("Error")
-def has_its_variance(codec: Codec) -> Verdict:
+def check_error_bound(codec: Codec) -> Verdict:
     """Check that a codec's relative squared error is within its stated bound, up to 5 standard errors.
 
     The error is the mean over 4,000 draws. The bound is the codec's variance bound, or 1 minus its contraction factor,
     whichever is smaller.
     """
-    omega, delta = codec.variance(SIZE), codec.contraction(SIZE)
+    omega, delta = codec.get_variance_bound(SIZE), codec.get_contraction_factor(SIZE)
     bounds = [bound for bound in (omega, None if delta is None else 1.0 - delta) if bound is not None]
     if not bounds:
         return not_applicable("has_its_variance", "the codec states no error bound")
@@ -118,12 +118,12 @@ def has_its_variance(codec: Codec) -> Verdict:
     )
 
 
-CODEC_LAWS = (
-    is_keyed,
-    is_finite,
+CODEC_CHECKS = (
+    check_repeatable,
+    check_finite_output,
     check_message_sizes,
     check_lossless,
-    is_unbiased_where_claimed,
-    has_its_variance,
+    check_unbiased,
+    check_error_bound,
 )
 """The checks for a codec."""

@@ -7,25 +7,25 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.conformance.play import (
-    Moment,
-    Problem,
+    QuadraticProblem,
+    SimulationState,
     Verdict,
     build_hook_inputs,
     draw_bernoulli_cohorts,
     draw_single_client_cohorts,
     named_check,
     not_applicable,
-    play,
+    simulate,
 )
 from fedsim.core import Rule
-from fedsim.core.client_hooks import Trained
+from fedsim.core.client_hooks import TrainedClients
 
 ROUNDS, TOLERANCE = 1500, 1e-9
 NO_CORRECTION = "the strategy has no drift correction"
 
 
 @named_check("exactness")
-def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
+def check_reaches_optimum(rule: Rule, problem: QuadraticProblem | None = None) -> Verdict:
     """Check that a strategy converges to the optimum of heterogeneous quadratics despite client drift and absences.
 
     The check runs 1,500 rounds with Bernoulli participation (p = 0.5), and 1,500 with one random client per round.
@@ -43,10 +43,10 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
     Examples
     --------
     >>> from fedsim.strategies.fedavg import FedAvg
-    >>> reaches_the_optimum(FedAvg()).holds
+    >>> check_reaches_optimum(FedAvg()).holds
     False
     """
-    problem, observed, holds = problem or Problem(), [], True
+    problem, observed, holds = problem or QuadraticProblem(), [], True
     schedules = {
         "Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7),
         "one random client": draw_single_client_cohorts(ROUNDS, 2, 7),
@@ -63,21 +63,21 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
 
 
 @named_check("exactness")
-def check_exact_convergence(rule: Rule) -> Verdict:
+def check_claimed_convergence(rule: Rule) -> Verdict:
     """Check that a drift correction converges to the exact optimum of heterogeneous quadratics, if it claims to."""
-    correction = rule.corrected_by()
-    if correction is None or not correction.exact():
+    correction = rule.get_correction()
+    if correction is None or not correction.converges_to_optimum():
         return not_applicable(
             "exactness", NO_CORRECTION if correction is None else "the correction does not claim this"
         )
-    return reaches_the_optimum(rule)
+    return check_reaches_optimum(rule)
 
 
 @named_check("off")
 def check_zero_strength(rule: Rule) -> Verdict:
     """Check that a drift correction with its strength set to zero leaves the results bitwise identical."""
-    correction = rule.corrected_by()
-    if correction is None or correction.off is None:
+    correction = rule.get_correction()
+    if correction is None or correction.strength_option is None:
         return not_applicable(
             "off", NO_CORRECTION if correction is None else "the correction names no option that turns it off"
         )
@@ -85,23 +85,29 @@ def check_zero_strength(rule: Rule) -> Verdict:
         return not_applicable("off", "the correction is built into the rule")
     cohorts = [*draw_bernoulli_cohorts(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
-    disabled = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
-    trajectories = [[state.params for state in play(one, Problem(), cohorts)] for one in (without, disabled)]
+    disabled = replace(rule, correction=replace(correction, **{correction.strength_option: 0.0}))
+    trajectories = [
+        [state.params for state in simulate(one, QuadraticProblem(), cohorts)] for one in (without, disabled)
+    ]
     distance = max(float(np.abs(one - other).max()) for one, other in zip(*trajectories, strict=True))
     same = [one.tobytes() for one in trajectories[0]] == [one.tobytes() for one in trajectories[1]]
-    return Verdict("off", same, f"{correction.off}: 0 moves the model by at most {distance:g} in {len(cohorts)} rounds")
+    return Verdict(
+        "off", same, f"{correction.strength_option}: 0 moves the model by at most {distance:g} in {len(cohorts)} rounds"
+    )
 
 
 @named_check("delay")
 def check_state_while_absent(rule: Rule) -> Verdict:
     """Check that a client's stored vectors do not change in 50 rounds of absence, and the model stays finite."""
-    correction = rule.corrected_by()
-    if correction is None or not correction.memories:
+    correction = rule.get_correction()
+    if correction is None or not correction.stored_vectors:
         return not_applicable(
             "delay", NO_CORRECTION if correction is None else "the correction stores nothing on the clients"
         )
-    states = list(play(rule, Problem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
-    versions = {name: {state.memories[name][0].tobytes() for state in states[1:51]} for name in correction.memories}
+    states = list(simulate(rule, QuadraticProblem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
+    versions = {
+        name: {state.memories[name][0].tobytes() for state in states[1:51]} for name in correction.stored_vectors
+    }
     finite = bool(np.isfinite(states[-1].params).all())
     observed = (
         f"compared {', '.join(versions)} of client 0 over 50 rounds; the model ended at {states[-1].params.tolist()}"
@@ -112,28 +118,28 @@ def check_state_while_absent(rule: Rule) -> Verdict:
 @named_check("rows")
 def check_clients_independent(rule: Rule) -> Verdict:
     """Check that a drift correction treats a client the same way alone and in a batch with other clients."""
-    problem, correction, clients = Problem(), rule.corrected_by(), np.arange(2)
-    if correction is None or correction.idle:
+    problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
+    if correction is None or correction.has_no_hooks:
         return not_applicable(
             "rows", NO_CORRECTION if correction is None else "the correction has no client-side hooks"
         )
-    *_, state = play(rule, problem, [[0], [1], [0, 1]])
+    *_, state = simulate(rule, problem, [[0], [1], [0, 1]])
     _, lane = build_hook_inputs(rule, problem, state, clients)
     delta = np.array([[0.25], [-1.5]])
     steps = np.full(2, problem.steps)
-    stored_together = correction.remember(lane, Trained(delta, steps, steps * lane.rate))
-    together, error = correction.begin(lane), 0.0
+    stored_together = correction.after_training(lane, TrainedClients(delta, steps, steps * lane.lr))
+    together, error = correction.before_training(lane), 0.0
     for client in range(2):
         row = slice(client, client + 1)
         alone = replace(
             lane,
-            own={name: rows[row] for name, rows in lane.own.items()},
-            seen=lane.seen[row],
-            numbers={name: values[row] for name, values in lane.numbers.items()},
+            stored={name: rows[row] for name, rows in lane.stored.items()},
+            has_stored=lane.has_stored[row],
+            per_client={name: values[row] for name, values in lane.per_client.items()},
             gradient=None if lane.gradient is None else lane.gradient[row],
         )
-        stored_alone = correction.remember(alone, Trained(delta[row], steps[row], steps[row] * lane.rate))
-        separate = correction.begin(alone)
+        stored_alone = correction.after_training(alone, TrainedClients(delta[row], steps[row], steps[row] * lane.lr))
+        separate = correction.before_training(alone)
         pairs = [(rows[row], stored_alone[name]) for name, rows in stored_together.items()]
         for both, single in ((together.shift, separate.shift), (together.start, separate.start)):
             pairs += [] if both is None or single is None else [(both[row], single)]
@@ -141,14 +147,14 @@ def check_clients_independent(rule: Rule) -> Verdict:
     return Verdict("rows", error == 0.0, f"batched and separate clients differ by at most {error:.1e}")
 
 
-def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
+def _simulate_to_end(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]]) -> SimulationState:
     with np.errstate(invalid="ignore", over="ignore"):  # a wrong correction may diverge
-        *_, last = play(rule, problem, cohorts)
+        *_, last = simulate(rule, problem, cohorts)
     return last
 
 
 @named_check("means")
-def controls_are_means(rule: Rule) -> Verdict:
+def check_running_means(rule: Rule) -> Verdict:
     """Check that the server's running mean, such as SCAFFOLD's c, equals the mean of the clients' stored vectors.
 
     Parameters
@@ -162,14 +168,14 @@ def controls_are_means(rule: Rule) -> Verdict:
     Examples
     --------
     >>> from fedsim.strategies.shorthands.scaffold import ScaffoldFedAvg
-    >>> controls_are_means(ScaffoldFedAvg()).holds
+    >>> check_running_means(ScaffoldFedAvg()).holds
     True
     """
-    correction, problem, worst = rule.corrected_by(), Problem(), 0.0
+    correction, problem, worst = rule.get_correction(), QuadraticProblem(), 0.0
     cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *draw_single_client_cohorts(60, 2, 3)]
     weights, reported = problem.population.weights, False
-    for state in play(rule, problem, cohorts):
-        means = {} if correction is None else correction.memory_means(state.correction)
+    for state in simulate(rule, problem, cohorts):
+        means = {} if correction is None else correction.get_stored_vector_means(state.correction_state)
         for name, mean in means.items():
             reported = True
             with np.errstate(invalid="ignore", over="ignore"):
@@ -180,7 +186,7 @@ def controls_are_means(rule: Rule) -> Verdict:
 
 
 @named_check("first round")
-def first_round_is_the_rules(rule: Rule) -> Verdict:
+def check_first_round_uncorrected(rule: Rule) -> Verdict:
     """Check that a drift correction changes neither the gradients nor the starting model in round 1.
 
     Parameters
@@ -194,14 +200,14 @@ def first_round_is_the_rules(rule: Rule) -> Verdict:
     Examples
     --------
     >>> from fedsim.strategies.shorthands.scaffold import ScaffoldFedAvg
-    >>> first_round_is_the_rules(ScaffoldFedAvg()).holds
+    >>> check_first_round_uncorrected(ScaffoldFedAvg()).holds
     True
     """
-    problem, correction, clients = Problem(), rule.corrected_by(), np.arange(2)
+    problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
     if correction is None:
         return not_applicable("first round", NO_CORRECTION)
-    _, lane = build_hook_inputs(rule, problem, next(iter(play(rule, problem, []))), clients)
-    given = correction.begin(lane)
+    _, lane = build_hook_inputs(rule, problem, next(iter(simulate(rule, problem, []))), clients)
+    given = correction.before_training(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())
     distance = 0.0 if given.start is None else float(np.abs(given.start - problem.start).max())
     return Verdict(

@@ -15,9 +15,9 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.conformance.play import Verdict, named_check
 from fedsim.core.sums import Vector
-from fedsim.plugins.randomness import borrowed_generators, seed_generators
+from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
-Makes = Callable[[], Strategy]
+StrategyFactory = Callable[[], Strategy]
 CLIENTS, ROUNDS, TOLERANCE = 8, 4, 1e-5
 CENTERS = np.random.default_rng(2).normal(size=(CLIENTS, 5)).astype(np.float32)
 SHAPES = {"a": (3,), "b": (2, 1)}
@@ -66,7 +66,7 @@ def _isolate_global_state() -> Iterator[None]:
     identity = TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id  # the public ones raise when unset
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, 1, 1
     try:
-        with silenced_flower_log(), borrowed_generators():
+        with silenced_flower_log(), restoring_global_generators():
             yield
     finally:
         TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id = identity
@@ -97,7 +97,7 @@ def _build_replies(messages: Iterable[Message]) -> list[Message]:
 
 
 def _run_rounds(
-    create_strategy: Makes, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0
+    create_strategy: StrategyFactory, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0
 ) -> list[Any]:
     """Run a Flower strategy, and return its aggregated arrays (or None) per round. No client replies in `empty`."""
     with _isolate_global_state():
@@ -122,7 +122,7 @@ def _get_final_model(records: list[Any]) -> Vector:
 
 
 @named_check("repeatable")
-def check_repeatable(create_strategy: Makes) -> Verdict:
+def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
     """Check that two instances of a Flower strategy give identical results for the same replies and seeds."""
     one, other = _get_final_model(_run_rounds(create_strategy)), _get_final_model(_run_rounds(create_strategy))
     same = one.tobytes() == other.tobytes()
@@ -130,24 +130,24 @@ def check_repeatable(create_strategy: Makes) -> Verdict:
 
 
 @named_check("fixed keys")
-def check_shapes(create_strategy: Makes) -> Verdict:
+def check_shapes(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy's aggregated arrays are finite, and have the model's names and shapes."""
     for round, record in enumerate(_run_rounds(create_strategy), 1):
         if record is None:
-            return Verdict("fixed keys", holds=False, seen=f"round {round}: the strategy returned no model")
+            return Verdict("fixed keys", holds=False, observed=f"round {round}: the strategy returned no model")
         arrays = {name: array.numpy() for name, array in record.items()}
         good = {name: a.shape for name, a in arrays.items()} == SHAPES and all(
             a.dtype.kind == "f" for a in arrays.values()
         )
         if not good or not all(np.isfinite(a).all() for a in arrays.values()):
             reported = {name: (str(a.dtype), a.shape) for name, a in arrays.items()}
-            return Verdict("fixed keys", holds=False, seen=f"round {round} returned the arrays {reported}")
+            return Verdict("fixed keys", holds=False, observed=f"round {round} returned the arrays {reported}")
         kinds = ", ".join(sorted({str(a.dtype) for a in arrays.values()}))
-    return Verdict("fixed keys", holds=True, seen=f"{len(SHAPES)} arrays, {kinds}, in {ROUNDS} rounds")
+    return Verdict("fixed keys", holds=True, observed=f"{len(SHAPES)} arrays, {kinds}, in {ROUNDS} rounds")
 
 
 @named_check("order")
-def order_of_replies(create_strategy: Makes) -> Verdict:
+def check_reply_order(create_strategy: StrategyFactory) -> Verdict:
     """Check that the order of the clients' replies changes a Flower strategy's result only by rounding."""
     one, other = (
         _get_final_model(_run_rounds(create_strategy)),
@@ -158,7 +158,7 @@ def order_of_replies(create_strategy: Makes) -> Verdict:
 
 
 @named_check("pure")
-def check_no_mutation(create_strategy: Makes) -> Verdict:
+def check_no_mutation(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy modifies neither the model nor the replies that it receives."""
     with _isolate_global_state():
         strategy, model = create_strategy(), _build_array_record(np.zeros(5))
@@ -173,7 +173,7 @@ def check_no_mutation(create_strategy: Makes) -> Verdict:
 
 
 @named_check("empty rounds")
-def check_empty_round(create_strategy: Makes) -> Verdict:
+def check_empty_round(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy handles a round without replies, and the model stays finite."""
     end = _get_final_model(_run_rounds(create_strategy, empty=2))
     return Verdict(
@@ -183,5 +183,5 @@ def check_empty_round(create_strategy: Makes) -> Verdict:
     )
 
 
-FLOWER_LAWS = (check_repeatable, check_no_mutation, check_shapes, order_of_replies, check_empty_round)
+FLOWER_CHECKS = (check_repeatable, check_no_mutation, check_shapes, check_reply_order, check_empty_round)
 """The checks for a Flower strategy."""

@@ -15,16 +15,23 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
-from fedsim.core.client_hooks import AHEAD, OWN_MODEL, Before, Given, Order, Trained
+from fedsim.core import ClientHooks, Cohort, Correction, Population, Rule
+from fedsim.core.client_hooks import (
+    OWN_MODEL,
+    OWN_MODEL_OFFSET,
+    ClientInstructions,
+    HookInputs,
+    TrainedClients,
+    TrainingAdjustments,
+)
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import copy_for_plugin
-from fedsim.plugins.randomness import generator_states
+from fedsim.plugins.randomness import get_generator_states
 
 
 @dataclass(frozen=True)
-class Problem:
+class QuadraticProblem:
     """A small federated problem for testing strategies, in which each of N clients has a quadratic objective.
 
     Attributes
@@ -37,7 +44,7 @@ class Problem:
 
     Examples
     --------
-    >>> Problem(centers=np.array([[0.0], [4.0]]), curvature=np.array([1.0, 3.0])).optimum.tolist()
+    >>> QuadraticProblem(centers=np.array([[0.0], [4.0]]), curvature=np.array([1.0, 3.0])).optimum.tolist()
     [3.0]
     """
 
@@ -79,13 +86,13 @@ class Verdict:
     False
     """
 
-    law: str
+    name: str
     holds: bool
-    seen: str
+    observed: str
     applies: bool = True
 
 
-Law = Callable[[Rule], Verdict]
+RuleCheck = Callable[[Rule], Verdict]
 """A conformance check for an aggregation rule."""
 CheckT = TypeVar("CheckT", bound=Callable[..., Verdict])
 
@@ -103,7 +110,7 @@ def named_check(name: str) -> Callable[[CheckT], CheckT]:
 def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
     """Return a conformance check's short name, and the property that the first line of its docstring states.
 
-    >>> from fedsim.conformance import survives_empty_rounds
+    >>> from fedsim.conformance import check_empty_rounds
     >>> describe_check(survives_empty_rounds)
     ('empty rounds', 'the model stays finite through 20 rounds without participants')
     """
@@ -116,11 +123,11 @@ def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
 
 def not_applicable(name: str, reason: str) -> Verdict:
     """Return the result of a conformance check that does not apply to the component, with the reason."""
-    return Verdict(name, holds=True, seen=reason, applies=False)
+    return Verdict(name, holds=True, observed=reason, applies=False)
 
 
 @dataclass(frozen=True)
-class Moment:
+class SimulationState:
     """The global model, the strategy's state and the clients' stored vectors after one round of `simulate`.
 
     Attributes
@@ -134,22 +141,25 @@ class Moment:
     Examples
     --------
     >>> from fedsim.strategies.fedavg import FedAvg
-    >>> *_, last = play(FedAvg(), Problem(), [[0]])
+    >>> *_, last = simulate(FedAvg(), QuadraticProblem(), [[0]])
     >>> last.round, last.params.round(2).tolist()
     (1, [0.81])
     """
 
     round: int
     params: Vector
-    rule: Any
-    correction: Any
+    rule_state: Any
+    correction_state: Any
     memories: Mapping[str, Vector]
-    seen: npt.NDArray[np.bool_]
+    has_participated: npt.NDArray[np.bool_]
 
 
-def play(
-    rule: Rule, problem: Problem, cohorts: Sequence[Sequence[int]], begin: Moment | None = None
-) -> Iterator[Moment]:
+def simulate(
+    rule: Rule,
+    problem: QuadraticProblem,
+    cohorts: Sequence[Sequence[int]],
+    initial_state: SimulationState | None = None,
+) -> Iterator[SimulationState]:
     """Simulate federated training with an aggregation rule on a quadratic problem, without a server optimizer.
 
     Parameters
@@ -166,19 +176,19 @@ def play(
     Examples
     --------
     >>> from fedsim.strategies.fedavg import FedAvg
-    >>> [moment.round for moment in play(FedAvg(), Problem(), [[0], [0, 1]])]
+    >>> [moment.round for moment in simulate(FedAvg(), QuadraticProblem(), [[0], [0, 1]])]
     [0, 1, 2]
     """
-    correction, population = rule.corrected_by(), problem.population
-    hooks: list[ClientHalf] = [hook for hook in (rule, correction) if hook is not None and not hook.idle]
-    current = begin
+    correction, population = rule.get_correction(), problem.population
+    hooks: list[ClientHooks] = [hook for hook in (rule, correction) if hook is not None and not hook.has_no_hooks]
+    current = initial_state
     if current is None:
         params = np.full(problem.centers.shape[1], problem.start)
         start: Any = params.astype(np.float32)
         correction_state = None if correction is None else correction.start(start, population)
-        names = (DELTA, *(name for hook in hooks for name in hook.memories))
+        names = (DELTA, *(name for hook in hooks for name in hook.stored_vectors))
         empty = {name: np.zeros(problem.centers.shape) for name in names}
-        current = Moment(
+        current = SimulationState(
             0, params, rule.start(start, population), correction_state, empty, np.zeros(population.num_clients, bool)
         )
         yield current
@@ -187,33 +197,40 @@ def play(
         yield current
 
 
-def build_hook_inputs(rule: Rule, problem: Problem, current: Moment, clients: Ids) -> tuple[Order, Before]:
+def build_hook_inputs(
+    rule: Rule, problem: QuadraticProblem, current: SimulationState, clients: Ids
+) -> tuple[ClientInstructions, HookInputs]:
     """Return the inputs of the client-side hooks for the next round: the server's message and the clients' state."""
-    cohort, correction = Cohort(current.round + 1, clients), rule.corrected_by()
-    order = rule.order(current.rule, cohort)
+    cohort, correction = Cohort(current.round + 1, clients), rule.get_correction()
+    order = rule.build_instructions(current.rule_state, cohort)
     if correction is not None:
-        order = order.beside(correction.order(current.correction, cohort))
-    return order, Before(
+        order = order.merge(correction.build_instructions(current.correction_state, cohort))
+    return order, HookInputs(
         round=cohort.round,
         params=current.params,
-        own={name: rows[clients] for name, rows in current.memories.items() if name != DELTA},
-        seen=current.seen[clients],
+        stored={name: rows[clients] for name, rows in current.memories.items() if name != DELTA},
+        has_stored=current.has_participated[clients],
         shared=order.shared,
-        numbers=order.numbers,
-        rate=problem.lr * order.rate,
+        per_client=order.per_client,
+        lr=problem.lr * order.lr_factor,
         gradient=problem.curvature[clients, None] * (current.params - problem.centers[clients]),
     )
 
 
 def _simulate_round(
-    rule: Rule, correction: Correction | None, hooks: list[ClientHalf], problem: Problem, current: Moment, clients: Ids
-) -> Moment:
+    rule: Rule,
+    correction: Correction | None,
+    hooks: list[ClientHooks],
+    problem: QuadraticProblem,
+    current: SimulationState,
+    clients: Ids,
+) -> SimulationState:
     cohort = Cohort(current.round + 1, clients)
-    if rule.keeps_models:
+    if rule.has_client_models:
         models = current.memories[OWN_MODEL].copy()
-        models[rule.receivers(current.rule, cohort.round)] = current.params + rule.order(
-            current.rule, cohort
-        ).shared.get(AHEAD, 0.0)
+        models[rule.select_model_receivers(current.rule_state, cohort.round)] = (
+            current.params + rule.build_instructions(current.rule_state, cohort).shared.get(OWN_MODEL_OFFSET, 0.0)
+        )
         current = replace(current, memories={**current.memories, OWN_MODEL: models})
     order, lane = build_hook_inputs(rule, problem, current, clients)
     vectors = _run_clients(hooks, problem, clients, lane, order)
@@ -221,10 +238,10 @@ def _simulate_round(
     replied = replace(cohort, statistics=statistics)
     sums = {
         name: asked.compute(clients, vectors, current.memories)
-        for name, asked in rule.ask(current.rule, cohort).items()
+        for name, asked in rule.ask(current.rule_state, cohort).items()
     }
-    state, update = rule.step(current.rule, replied, sums)
-    correction_state = current.correction
+    state, update = rule.step(current.rule_state, replied, sums)
+    correction_state = current.correction_state
     if correction is not None:
         asked = correction.ask(correction_state, cohort)
         correction_state, update = correction.step(
@@ -233,36 +250,45 @@ def _simulate_round(
             {name: request.compute(clients, vectors, current.memories) for name, request in asked.items()},
             update,
         )
-    memories, seen = {name: rows.copy() for name, rows in current.memories.items()}, current.seen.copy()
+    memories, seen = {name: rows.copy() for name, rows in current.memories.items()}, current.has_participated.copy()
     for name in memories:
         memories[name][clients] = vectors[name]
     seen[clients] = True
     if rule.trains_offline:
         absent = np.setdiff1d(np.arange(len(seen)), clients)
         lane = build_hook_inputs(rule, problem, current, absent)[1]
-        for name, rows in _run_clients(hooks, problem, absent, lane, Order()).items():
+        for name, rows in _run_clients(hooks, problem, absent, lane, ClientInstructions()).items():
             if name in memories and name != DELTA:
                 memories[name][absent] = rows
         seen[absent] = True
-    params = current.params if update is None else current.params + rule.server_rate(cohort.round) * update
-    return Moment(cohort.round, params, state, correction_state, memories, seen)
+    params = current.params if update is None else current.params + rule.get_server_lr(cohort.round) * update
+    return SimulationState(cohort.round, params, state, correction_state, memories, seen)
 
 
 def _run_clients(
-    hooks: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
+    hooks: list[ClientHooks], problem: QuadraticProblem, clients: Ids, lane: HookInputs, order: ClientInstructions
 ) -> dict[str, Vector]:
     """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""
-    adjustments = [hook.begin(copy_for_plugin(hook, lane)) for hook in hooks]
-    delta = _train(problem, lane.params, clients, adjustments, order.pull, problem.lr * order.rate)
+    adjustments = [hook.before_training(copy_for_plugin(hook, lane)) for hook in hooks]
+    delta = _train(problem, lane.params, clients, adjustments, order.proximal_mu, problem.lr * order.lr_factor)
     steps = np.full(len(clients), problem.steps)
     fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
-    trained = Trained(delta, steps, steps * problem.lr * order.rate, fisher=fisher)
+    trained = TrainedClients(delta, steps, steps * problem.lr * order.lr_factor, fisher=fisher)
     return {DELTA: delta} | {
-        name: rows for hook in hooks for name, rows in hook.remember(*copy_for_plugin(hook, (lane, trained))).items()
+        name: rows
+        for hook in hooks
+        for name, rows in hook.after_training(*copy_for_plugin(hook, (lane, trained))).items()
     }
 
 
-def _train(problem: Problem, params: Vector, clients: Ids, adjustments: list[Given], pull: float, lr: float) -> Vector:
+def _train(
+    problem: QuadraticProblem,
+    params: Vector,
+    clients: Ids,
+    adjustments: list[TrainingAdjustments],
+    pull: float,
+    lr: float,
+) -> Vector:
     """Run local gradient descent, and return one update per client, with shape (clients, d)."""
     centers, curvature = problem.centers[clients], problem.curvature[clients, None]
     starts = [adjustment.start for adjustment in adjustments if adjustment.start is not None]
@@ -273,13 +299,13 @@ def _train(problem: Problem, params: Vector, clients: Ids, adjustments: list[Giv
     local = np.array(start)
     for _ in range(problem.steps):
         local -= lr * (curvature * (local - centers) + pull * (local - start) + shift)
-    deltas: Vector = local - (start if any(adjustment.relative for adjustment in adjustments) else params)
+    deltas: Vector = local - (start if any(adjustment.delta_from_start for adjustment in adjustments) else params)
     return deltas
 
 
 def read_global_generators() -> dict[str, Any]:
     """Return the states of Python's and NumPy's global random generators, to detect code that draws from them."""
-    python_state, *numpy_state, _ = generator_states()
+    python_state, *numpy_state, _ = get_generator_states()
     return {"random": python_state, "numpy": numpy_state}
 
 

@@ -7,31 +7,31 @@ from collections.abc import Callable
 import numpy as np
 
 from fedsim.conformance.play import Verdict, named_check, not_applicable, read_global_generators
-from fedsim.core import Process, World
-from fedsim.plugins.randomness import borrowed_generators, seed_generators
+from fedsim.core import EnvironmentInfo, ParticipationProcess
+from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
-Builds = Callable[[World], Process]
+ProcessFactory = Callable[[EnvironmentInfo], ParticipationProcess]
 """A function that builds a participation process."""
 CLIENTS, ROUNDS, SEEDS = 24, 40, 400
 MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
 """The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
 
 
-def _build_environment(seed: int = 3, clients: int = CLIENTS) -> World:
+def _build_environment(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:
     """Return a test environment whose clients hold three classes in different proportions."""
     counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
-    return World(seed, clients, lambda: counts)
+    return EnvironmentInfo(seed, clients, lambda: counts)
 
 
-def _draw_cohorts(process: Process, rounds: range = range(1, ROUNDS + 1)) -> list[list[int]]:
+def _draw_cohorts(process: ParticipationProcess, rounds: range = range(1, ROUNDS + 1)) -> list[list[int]]:
     return [process.cohort(round).tolist() for round in rounds]
 
 
 @named_check("repeatable")
-def check_repeatable(build: Builds) -> Verdict:
+def check_repeatable(build: ProcessFactory) -> Verdict:
     """Check that a participation process selects the same clients for the same seed, whatever the global seeds."""
     schedules = []
-    with borrowed_generators():
+    with restoring_global_generators():
         for seed in (0, 1):
             seed_generators(seed)
             schedules.append(_draw_cohorts(build(_build_environment())))
@@ -41,7 +41,7 @@ def check_repeatable(build: Builds) -> Verdict:
 
 
 @named_check("order")
-def order_does_not_matter(build: Builds) -> Verdict:
+def check_round_order(build: ProcessFactory) -> Verdict:
     """Check that the participants of a round do not depend on which rounds were requested before it."""
     expected, backwards = _draw_cohorts(build(_build_environment())), build(_build_environment())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
@@ -52,18 +52,18 @@ def order_does_not_matter(build: Builds) -> Verdict:
 
 
 @named_check("ids")
-def check_client_ids(build: Builds) -> Verdict:
+def check_client_ids(build: ProcessFactory) -> Verdict:
     """Check that a participation process returns an ascending int64 array of valid, distinct client ids."""
     for round in range(1, ROUNDS + 1):
         cohort = build(_build_environment()).cohort(round)
         good = cohort.dtype == np.int64 and (np.diff(cohort) > 0).all()
         if not good or (cohort.size and not 0 <= cohort[0] <= cohort[-1] < CLIENTS):
-            return Verdict("ids", holds=False, seen=f"round {round} returned {cohort.dtype} {cohort.tolist()}")
-    return Verdict("ids", holds=True, seen=f"{ROUNDS} rounds of {CLIENTS} clients")
+            return Verdict("ids", holds=False, observed=f"round {round} returned {cohort.dtype} {cohort.tolist()}")
+    return Verdict("ids", holds=True, observed=f"{ROUNDS} rounds of {CLIENTS} clients")
 
 
 @named_check("generators")
-def check_global_generators_unused(build: Builds) -> Verdict:
+def check_global_generators_unused(build: ProcessFactory) -> Verdict:
     """Check that a participation process does not draw from Python's or NumPy's global random generator."""
     before = read_global_generators()
     _draw_cohorts(build(_build_environment()))
@@ -72,7 +72,7 @@ def check_global_generators_unused(build: Builds) -> Verdict:
 
 
 @named_check("schedule")
-def check_cohorts_are_copies(build: Builds) -> Verdict:
+def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
     """Check that modifying a returned array of participants does not change the process's later results."""
     process = build(_build_environment())
     expected = _draw_cohorts(process)
@@ -86,7 +86,7 @@ def check_cohorts_are_copies(build: Builds) -> Verdict:
 
 
 @named_check("probabilities")
-def check_frequencies(build: Builds) -> Verdict:
+def check_frequencies(build: ProcessFactory) -> Verdict:
     """Check that clients take part as often as the process's reported probabilities say, by a z-test."""
     first = build(_build_environment(1))
     if first.probabilities is None:

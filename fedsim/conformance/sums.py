@@ -8,27 +8,27 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, named_check, not_applicable, play
+from fedsim.conformance.play import QuadraticProblem, SimulationState, Verdict, named_check, not_applicable, simulate
 from fedsim.core import Cohort, Rule
 from fedsim.core.coefficients import compute_coefficients, replace_array
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import DELTA, Asked, ClientDots, ClientRows, Vector
+from fedsim.core.sums import DELTA, ClientDots, ClientRows, SumRequest, Vector
 
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4]]
-CHANCES = (1.0, 0.3, 0.5, 0.9, 0.2)
+PROBABILITIES = (1.0, 0.3, 0.5, 0.9, 0.2)
 TOLERANCE = 1e-9
 
 
-def build_five_client_problem() -> Problem:
+def build_five_client_problem() -> QuadraticProblem:
     """Return a quadratic test problem with three parameters and five clients that differ in data and availability."""
     drawn = np.random.default_rng(11)
     centers, curvature = drawn.normal(size=(5, 3)), drawn.uniform(0.5, 2.0, size=5)
-    return Problem(centers, curvature, probabilities=np.array(CHANCES))
+    return QuadraticProblem(centers, curvature, probabilities=np.array(PROBABILITIES))
 
 
-def _pair_states_with_cohorts(rule: Rule) -> list[tuple[Moment, Any]]:
+def _pair_states_with_cohorts(rule: Rule) -> list[tuple[SimulationState, Any]]:
     """Simulate a rule, and return the state before each round together with that round's participants."""
-    states = list(play(rule, build_five_client_problem(), COHORTS))
+    states = list(simulate(rule, build_five_client_problem(), COHORTS))
     return [(current, np.array(clients, np.int64)) for current, clients in zip(states, COHORTS, strict=False)]
 
 
@@ -37,15 +37,15 @@ def check_sums_across_nodes(rule: Rule) -> Verdict:
     """Check that each sum that a rule requests is the same however the clients are split over workers."""
     worst, count = 0.0, 0
     for current, clients in _pair_states_with_cohorts(rule):
-        sums: Mapping[str, Any] = rule.ask(current.rule, Cohort(current.round + 1, clients))
-        names = {*current.memories, *(request.of for request in sums.values() if isinstance(request, Asked))}
+        sums: Mapping[str, Any] = rule.ask(current.rule_state, Cohort(current.round + 1, clients))
+        names = {*current.memories, *(request.of for request in sums.values() if isinstance(request, SumRequest))}
         vectors = {name: np.ones_like(current.memories[DELTA])[clients] * (clients[:, None] + 0.3) for name in names}
         for name, request in sums.items():
-            if not isinstance(request, Asked):
+            if not isinstance(request, SumRequest):
                 observed = f"{name!r} is a {type(request).__name__}; use LinearSum, Dot, ClientRows or ClientDots"
-                return Verdict("adds up", holds=False, seen=observed)
+                return Verdict("adds up", holds=False, observed=observed)
             if not all(np.isfinite(part).all() for part in request.coefficients):
-                return Verdict("adds up", holds=False, seen=f"{name!r} has coefficients that are not finite")
+                return Verdict("adds up", holds=False, observed=f"{name!r} has coefficients that are not finite")
             if isinstance(request, ClientRows | ClientDots):
                 continue  # nothing is added: each client has its own row
             if request.over != "cohort":
@@ -61,10 +61,12 @@ def check_sums_across_nodes(rule: Rule) -> Verdict:
     )
 
 
-def _compute_node_sum(request: Asked, clients: Ids, vectors: dict[str, Vector], current: Moment, node: int) -> Vector:
+def _compute_node_sum(
+    request: SumRequest, clients: Ids, vectors: dict[str, Vector], current: SimulationState, node: int
+) -> Vector:
     positions = np.flatnonzero(clients % 3 == node)
     rows = {name: values[positions] for name, values in vectors.items()}
-    return request.in_float64().at(positions).compute(clients[positions], rows, current.memories)
+    return request.to_float64().select_clients(positions).compute(clients[positions], rows, current.memories)
 
 
 @named_check("who replies")
@@ -75,7 +77,7 @@ def check_coefficients_independent(rule: Rule) -> Verdict:
         round = current.round + 1
         for left_out in clients.tolist():
             rest = np.flatnonzero(clients != left_out)
-            requests, fewer = (rule.ask(current.rule, Cohort(round, some)) for some in (clients, clients[rest]))
+            requests, fewer = (rule.ask(current.rule_state, Cohort(round, some)) for some in (clients, clients[rest]))
             for name, request in requests.items():
                 full, less = _get_coefficient_vectors(request), _get_coefficient_vectors(fewer.get(name))
                 for part, values in full.items():
@@ -86,10 +88,12 @@ def check_coefficients_independent(rule: Rule) -> Verdict:
                             f"in round {round}, {name!r} has the coefficients {_format_values(expected)} with clients "
                             f"{clients.tolist()}, but {_format_values(less.get(part))} without client {left_out}"
                         )
-                        return Verdict("who replies", holds=False, seen=observed)
+                        return Verdict("who replies", holds=False, observed=observed)
     if not compared:
         return not_applicable("who replies", "the rule's requests have no coefficients")
-    return Verdict("who replies", holds=True, seen=f"removing a client changed none of {compared} coefficient vectors")
+    return Verdict(
+        "who replies", holds=True, observed=f"removing a client changed none of {compared} coefficient vectors"
+    )
 
 
 def _get_coefficient_vectors(request: Any) -> dict[str, Vector]:
@@ -106,34 +110,34 @@ def check_update_is_linear(rule: Rule) -> Verdict:
     """Check that a rule that claims to be linear returns a fixed linear combination of the clients' updates."""
     if not rule.linear:
         return not_applicable("linear", "the rule does not claim to be linear")
-    if rule.corrected_by() is not None:
+    if rule.get_correction() is not None:
         return not_applicable("linear", "checked only for a rule without a correction")
     problem, worst = build_five_client_problem(), 0.0
-    weights, states = problem.population.weights, list(play(rule, problem, COHORTS))
+    weights, states = problem.population.weights, list(simulate(rule, problem, COHORTS))
     for current, after, clients in zip(states, states[1:], COHORTS, strict=False):
         cohort = Cohort(after.round, np.array(clients, np.int64))
-        used = compute_coefficients(rule, current.rule, cohort, weights)
+        used = compute_coefficients(rule, current.rule_state, cohort, weights)
         expected = used.fresh @ after.memories[DELTA][cohort.clients]
         if used.stale is not None:
             expected = expected + used.stale @ current.memories[DELTA]
         moved = after.params - current.params
-        worst = max(worst, float(np.abs(moved - rule.server_rate(after.round) * expected).max()))
+        worst = max(worst, float(np.abs(moved - rule.get_server_lr(after.round) * expected).max()))
     return Verdict(
         "linear", worst < TOLERANCE, f"updates match their coefficients to {worst:.1e} in {len(COHORTS)} rounds"
     )
 
 
 @named_check("unbiased")
-def is_unbiased(rule: Rule) -> Verdict:
+def check_unbiased(rule: Rule) -> Verdict:
     """Check that a rule's expected update over all sets of participants equals its full-participation update."""
-    if not rule.unbiased():
+    if not rule.is_unbiased():
         return not_applicable("unbiased", "the rule does not claim to be unbiased")
     if not rule.linear:
         return not_applicable("unbiased", "checked only for linear rules")
     population, drawn = build_five_client_problem().population, np.random.default_rng(5)
     deltas, memories = drawn.normal(size=(2, 5, 3))
     state = rule.start(np.zeros(3, np.float32), population)
-    running_mean = rule.memory_mean(state)
+    running_mean = rule.get_stored_update_mean(state)
     if running_mean is not None:
         state = replace_array(state, running_mean, population.weights @ memories)
     mean = np.zeros(3)
@@ -146,6 +150,6 @@ def is_unbiased(rule: Rule) -> Verdict:
         }
         _, update = rule.step(state, cohort, sums)
         if update is not None:
-            mean += float(np.prod(np.where(present, CHANCES, 1 - np.array(CHANCES)))) * update
+            mean += float(np.prod(np.where(present, PROBABILITIES, 1 - np.array(PROBABILITIES)))) * update
     bias = float(np.abs(mean - population.weights @ deltas).max())
     return Verdict("unbiased", bias < TOLERANCE, f"the expected update over all 32 cohorts has a bias of {bias:.1e}")

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import Problem, Verdict, named_check, not_applicable, play
+from fedsim.conformance.play import QuadraticProblem, Verdict, named_check, not_applicable, simulate
 from fedsim.conformance.sums import COHORTS, build_five_client_problem
 from fedsim.core import Rule
 from fedsim.core.sums import Vector
@@ -34,9 +34,9 @@ def check_renumbering(rule: Rule) -> Verdict:
 
 
 @named_check("translation")
-def place_does_not_matter(rule: Rule) -> Verdict:
+def check_translation(rule: Rule) -> Verdict:
     """Check that shifting all optima and the initial model by a constant shifts the trained model equally."""
-    if rule.corrected_by() is not None:
+    if rule.get_correction() is not None:
         return not_applicable("translation", "checked only for a rule without a correction")
     problem = build_five_client_problem()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
@@ -48,7 +48,7 @@ def place_does_not_matter(rule: Rule) -> Verdict:
 @named_check("scale")
 def check_scaling(rule: Rule) -> Verdict:
     """Check that doubling the clients' updates doubles the server's update."""
-    if not rule.linear or rule.corrected_by() is not None:
+    if not rule.linear or rule.get_correction() is not None:
         why = "checked only for linear rules" if not rule.linear else "checked only for a rule without a correction"
         return not_applicable("scale", why)
     problem = build_five_client_problem()
@@ -56,8 +56,8 @@ def check_scaling(rule: Rule) -> Verdict:
     return _compare_trajectories("scale", 2.0 * _compute_trajectory(rule, problem), _compute_trajectory(rule, other))
 
 
-def _compute_trajectory(rule: Rule, problem: Problem, cohorts: list[list[int]] = COHORTS) -> Vector:
-    return np.array([state.params for state in play(rule, problem, cohorts)])
+def _compute_trajectory(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]] = COHORTS) -> Vector:
+    return np.array([state.params for state in simulate(rule, problem, cohorts)])
 
 
 def _compare_trajectories(name: str, expected: Vector, actual: Vector) -> Verdict:

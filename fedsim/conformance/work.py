@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.conformance.play import Verdict, named_check, not_applicable, read_global_generators
-from fedsim.plugins.randomness import borrowed_generators, seed_generators
+from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class TrainingResult:
     state: bytes | None
 
 
-Trains = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[int, TrainingResult]]
+TrainingFunction = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[int, TrainingResult]]
 
 
 @dataclass(frozen=True)
@@ -36,9 +36,9 @@ class TrainingFixture:
     clients : the clients to train.
     """
 
-    open: Callable[[], Trains]
+    create_trainer: Callable[[], TrainingFunction]
     size: int
-    again: Callable[[bytes], bytes]
+    reserialize: Callable[[bytes], bytes]
     clients: tuple[int, ...]
 
 
@@ -59,9 +59,9 @@ def _compare_results(
 
 
 @named_check("seeded")
-def is_seeded(fixture: TrainingFixture) -> Verdict:
+def check_repeatable(fixture: TrainingFixture) -> Verdict:
     """Check that custom local training gives bitwise identical results in two runs of the same round."""
-    one, other = (fixture.open()(fixture.clients, 1, {}) for _ in range(2))
+    one, other = (fixture.create_trainer()(fixture.clients, 1, {}) for _ in range(2))
     return _compare_results("seeded", one, other, "two runs")
 
 
@@ -69,24 +69,24 @@ def is_seeded(fixture: TrainingFixture) -> Verdict:
 def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
     """Check that custom local training neither depends on the global random generators nor changes them."""
     runs, changed = [], False
-    with borrowed_generators():
+    with restoring_global_generators():
         for seed in (0, 1):
             seed_generators(seed)
             before = read_global_generators()
-            runs.append(fixture.open()(fixture.clients, 1, {}))
+            runs.append(fixture.create_trainer()(fixture.clients, 1, {}))
             changed |= before != read_global_generators()
     verdict = _compare_results("generators", runs[0], runs[1], "under other global seeds")
     return Verdict(
         "generators",
         verdict.holds and not changed,
-        f"{verdict.seen}; global state changed: {'yes' if changed else 'no'}",
+        f"{verdict.observed}; global state changed: {'yes' if changed else 'no'}",
     )
 
 
 @named_check("shape")
-def has_a_shape(fixture: TrainingFixture) -> Verdict:
+def check_update_shape(fixture: TrainingFixture) -> Verdict:
     """Check that every client update has one finite number per model parameter."""
-    results = fixture.open()(fixture.clients, 1, {})
+    results = fixture.create_trainer()(fixture.clients, 1, {})
     good = all(
         result.delta.shape == (fixture.size,) and bool(np.isfinite(result.delta).all()) for result in results.values()
     )
@@ -94,19 +94,21 @@ def has_a_shape(fixture: TrainingFixture) -> Verdict:
 
 
 @named_check("resumes")
-def goes_on_from_its_state(fixture: TrainingFixture) -> Verdict:
+def check_resumable(fixture: TrainingFixture) -> Verdict:
     """Check that local training gives identical results after the clients' state moves to another worker."""
-    train = fixture.open()
+    train = fixture.create_trainer()
     states = _collect_states(train(fixture.clients, 1, {}))
     straight = train(fixture.clients, 2, states)
-    elsewhere = fixture.open()(fixture.clients, 2, {client: fixture.again(state) for client, state in states.items()})
+    elsewhere = fixture.create_trainer()(
+        fixture.clients, 2, {client: fixture.reserialize(state) for client, state in states.items()}
+    )
     return _compare_results("resumes", straight, elsewhere, "round 2 on another host")
 
 
 @named_check("keeps")
 def check_repeatable_from_state(fixture: TrainingFixture) -> Verdict:
     """Check that repeating a round of local training with the same client state gives the same result."""
-    train = fixture.open()
+    train = fixture.create_trainer()
     states = _collect_states(train(fixture.clients, 1, {}))
     if not states:
         return not_applicable("keeps", "the clients keep no state")
@@ -118,6 +120,6 @@ def check_repeatable_from_state(fixture: TrainingFixture) -> Verdict:
 @named_check("company")
 def check_clients_independent(fixture: TrainingFixture) -> Verdict:
     """Check that a client's training result does not depend on which other clients train on the same worker."""
-    together = fixture.open()(fixture.clients, 1, {})
-    alone = {client: fixture.open()((client,), 1, {})[client] for client in fixture.clients}
+    together = fixture.create_trainer()(fixture.clients, 1, {})
+    alone = {client: fixture.create_trainer()((client,), 1, {})[client] for client in fixture.clients}
     return _compare_results("company", together, alone, "trained alone")

@@ -4,7 +4,7 @@ Subclass `Rule` for a new strategy and `Correction` for a client drift correctio
 decide which clients take part, and `ClientData` for a dataset. This package does not import PyTorch, Flower or Ray.
 """
 
-from fedsim.core.client_hooks import ClientHalf, LocalStep, Order
+from fedsim.core.client_hooks import ClientHooks, ClientInstructions, LocalStep
 from fedsim.core.contracts import (
     ClientDots,
     ClientRows,
@@ -12,19 +12,19 @@ from fedsim.core.contracts import (
     Correction,
     Diagnostics,
     Dot,
+    EnvironmentInfo,
     Ids,
     LinearSum,
     Parameters,
+    ParticipationProcess,
     PeerRule,
     Population,
-    Process,
     Rule,
     Strategy,
     Sums,
     Vector,
-    World,
 )
-from fedsim.core.data import ClientData, Examples, Targets
+from fedsim.core.data import ClientData, Examples, TargetSpec
 from fedsim.core.errors import (
     CapacityError,
     ClientError,
@@ -38,7 +38,7 @@ from fedsim.core.errors import (
     ScenarioError,
 )
 from fedsim.core.layout import Buffers, Layout
-from fedsim.core.local_work import LocalWork
+from fedsim.core.local_work import LocalTrainingConfig
 from fedsim.core.messages import Failure, Reply, Task
 from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
 
@@ -48,7 +48,8 @@ __all__ = [
     "ClientData",
     "ClientDots",
     "ClientError",
-    "ClientHalf",
+    "ClientHooks",
+    "ClientInstructions",
     "ClientRows",
     "ClusterLostError",
     "Cohort",
@@ -56,6 +57,7 @@ __all__ = [
     "Diagnostics",
     "DiskError",
     "Dot",
+    "EnvironmentInfo",
     "Examples",
     "Failure",
     "FedsimError",
@@ -63,26 +65,24 @@ __all__ = [
     "Layout",
     "LinearSum",
     "LocalStep",
-    "LocalWork",
+    "LocalTrainingConfig",
     "LockedError",
     "ModelParts",
     "NoCheckpointError",
     "NonFiniteError",
-    "Order",
     "Parameters",
+    "ParticipationProcess",
     "PeerRule",
     "PersonalLane",
     "PersonalMethod",
     "Population",
     "Problem",
-    "Process",
     "Reply",
     "Rule",
     "ScenarioError",
     "Strategy",
     "Sums",
-    "Targets",
+    "TargetSpec",
     "Task",
     "Vector",
-    "World",
 ]

@@ -23,7 +23,7 @@ Rows = npt.NDArray[Any]
 """One vector per client, (C, d). Runs use float32, but hooks keep the precision of their arguments."""
 OWN_MODEL = "own model"
 """The name of the stored vector that holds a client's own model, in strategies such as FedAWE."""
-AHEAD = "own model ahead"
+OWN_MODEL_OFFSET = "own model ahead"
 """The name of a broadcast vector that clients add to the global model before they store it as their own.
 
 It is part of the model's download and adds no traffic.
@@ -31,7 +31,7 @@ It is part of the model's download and adds no traffic.
 
 
 @dataclass(frozen=True)
-class Order:
+class ClientInstructions:
     """The extra data that the server sends to the clients along with the model in a round. It is empty by default.
 
     Attributes
@@ -44,61 +44,63 @@ class Order:
 
     Examples
     --------
-    >>> Order(pull=0.1).empty, Order().empty  # FedProx's proximal term, and no extra data
+    >>> ClientInstructions(pull=0.1).is_empty, ClientInstructions().is_empty  # FedProx's proximal term, and no extra data
     (False, True)
     """
 
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
-    numbers: Mapping[str, npt.NDArray[np.float64]] = field(default_factory=dict)
-    pull: float = 0.0
-    rate: float = 1.0
-    silent: bool = False
+    per_client: Mapping[str, npt.NDArray[np.float64]] = field(default_factory=dict)
+    proximal_mu: float = 0.0
+    lr_factor: float = 1.0
+    skips_communication: bool = False
 
     def __post_init__(self) -> None:
-        numbers = {name: np.asarray(values, np.float64) for name, values in self.numbers.items()}
-        object.__setattr__(self, "numbers", numbers)  # Messages hold float64.
+        numbers = {name: np.asarray(values, np.float64) for name, values in self.per_client.items()}
+        object.__setattr__(self, "per_client", numbers)  # Messages hold float64.
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
         # Pickling NOTHING by name keeps its identity on hosts, which check it to skip work.
-        return "NOTHING" if self is NOTHING else super().__reduce_ex__(protocol)
+        return "NOTHING" if self is NO_INSTRUCTIONS else super().__reduce_ex__(protocol)
 
-    def beside(self, other: Order) -> Order:
+    def merge(self, other: ClientInstructions) -> ClientInstructions:
         """Merge two sets of client instructions. Their vectors and per-client numbers must have different names."""
-        duplicates = set(self.shared) & set(other.shared) | set(self.numbers) & set(other.numbers)
+        duplicates = set(self.shared) & set(other.shared) | set(self.per_client) & set(other.per_client)
         assert not duplicates, f"the rule and its correction both send {duplicates} to the clients; rename one"
-        return Order(
+        return ClientInstructions(
             {**self.shared, **other.shared},
-            {**self.numbers, **other.numbers},
-            self.pull + other.pull,
-            self.rate * other.rate,
-            self.silent or other.silent,
+            {**self.per_client, **other.per_client},
+            self.proximal_mu + other.proximal_mu,
+            self.lr_factor * other.lr_factor,
+            self.skips_communication or other.skips_communication,
         )
 
-    def at(self, places: npt.NDArray[Any]) -> Order:
+    def select_clients(self, places: npt.NDArray[Any]) -> ClientInstructions:
         """Return a copy of the instructions for only the participants at the given positions."""
-        if not self.numbers:
+        if not self.per_client:
             return self
-        return replace(self, numbers={name: values[places] for name, values in self.numbers.items()})
+        return replace(self, per_client={name: values[places] for name, values in self.per_client.items()})
 
-    def sent(self) -> Order:
+    def to_float32(self) -> ClientInstructions:
         """Return the instructions as the clients receive them, with the shared vectors converted to float32."""
-        if self.empty:
-            return NOTHING
+        if self.is_empty:
+            return NO_INSTRUCTIONS
         return replace(
             self, shared={name: vector.astype(np.float32, copy=False) for name, vector in self.shared.items()}
         )
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether there are no instructions for the clients, so that the server sends only the model."""
-        return self == NOTHING if not (self.shared or self.numbers) else False  # `==` on arrays has no truth value
+        return (
+            self == NO_INSTRUCTIONS if not (self.shared or self.per_client) else False
+        )  # `==` on arrays has no truth value
 
 
-NOTHING = Order()
+NO_INSTRUCTIONS = ClientInstructions()
 
 
 @dataclass(frozen=True)
-class Before:
+class HookInputs:
     """The inputs of the client hooks for a batch of C clients (a lane), before their local training starts.
 
     Attributes
@@ -115,16 +117,16 @@ class Before:
 
     round: int
     params: npt.NDArray[Any]
-    own: Mapping[str, Rows]
-    seen: npt.NDArray[np.bool_]
+    stored: Mapping[str, Rows]
+    has_stored: npt.NDArray[np.bool_]
     shared: Mapping[str, npt.NDArray[Any]]
-    numbers: Mapping[str, npt.NDArray[np.float64]]
-    rate: float = 0.0
+    per_client: Mapping[str, npt.NDArray[np.float64]]
+    lr: float = 0.0
     gradient: Rows | None = None
 
 
 @dataclass(frozen=True)
-class Trained:
+class TrainedClients:
     """The result of local training for a batch of C clients, as the hook `after_training` receives it.
 
     Attributes
@@ -140,13 +142,13 @@ class Trained:
 
     delta: Rows
     steps: npt.NDArray[np.int64]
-    way: npt.NDArray[np.float64]
+    effective_lr: npt.NDArray[np.float64]
     shift: Rows | None = None
     fisher: Rows | None = None
 
 
 @dataclass(frozen=True)
-class Pace:
+class AdaptiveLrSettings:
     """The settings of FedHyper's scheduler, which adapts each client's learning rate after every local step.
 
     Attributes
@@ -158,7 +160,7 @@ class Pace:
 
     bound: float
     epsilon: float = 0.0
-    last: npt.NDArray[Any] | None = None
+    server_update: npt.NDArray[Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -191,7 +193,7 @@ StepHook = Callable[[LocalStep], Rows | None]
 
 
 @dataclass(frozen=True)
-class Given:
+class TrainingAdjustments:
     """Changes to the local training of a batch of C clients, such as a term that is added to their gradients.
 
     The default values leave training unchanged. w stands for a client's current parameters.
@@ -215,28 +217,28 @@ class Given:
 
     shift: Rows | None = None
     start: Rows | None = None
-    pull: float = 0.0
-    rate: float = 1.0
-    taken: npt.NDArray[np.int64] | None = None
-    pace: Pace | None = None
+    proximal_mu: float = 0.0
+    lr_factor: float = 1.0
+    completed_rounds: npt.NDArray[np.int64] | None = None
+    adaptive_lr: AdaptiveLrSettings | None = None
     frozen: frozenset[int] = frozenset()
     private: frozenset[int] = frozenset()
     on_step: StepHook | None = None
-    draws: npt.NDArray[np.int64] | None = None
-    relative: bool = False
+    draw_rounds: npt.NDArray[np.int64] | None = None
+    delta_from_start: bool = False
     decay: float = 0.0
 
     def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
         """Return the round number that seeds the clients' random draws, or one number per client if they differ."""
-        if self.draws is None:
+        if self.draw_rounds is None:
             return round
-        return self.draws if (self.draws != self.draws[0]).any() else int(self.draws[0])
+        return self.draw_rounds if (self.draw_rounds != self.draw_rounds[0]).any() else int(self.draw_rounds[0])
 
 
-PLAIN = Given()
+NO_ADJUSTMENTS = TrainingAdjustments()
 
 
-class ClientHalf:
+class ClientHooks:
     """The methods of a strategy or a drift correction that run on the clients, before and after local training.
 
     By default the hooks do nothing. The object is sent to the workers, so it must be a frozen dataclass of options,
@@ -244,49 +246,49 @@ class ClientHalf:
 
     Examples
     --------
-    >>> class RepeatDirection(ClientHalf):
+    >>> class RepeatDirection(ClientHooks):
     ...     memories = ("previous",)
     ...
-    ...     def begin(self, lane):
-    ...         return Given(shift=-0.5 * lane.own["previous"])  # Push the model along the previous update.
+    ...     def before_training(self, lane):
+    ...         return TrainingAdjustments(shift=-0.5 * lane.stored["previous"])  # Push the model along the previous update.
     ...
-    ...     def remember(self, lane, trained):
+    ...     def after_training(self, lane, trained):
     ...         return {"previous": trained.delta}
-    >>> RepeatDirection().idle
+    >>> RepeatDirection().has_no_hooks
     False
     """
 
-    memories: ClassVar[tuple[str, ...]] = ()
+    stored_vectors: ClassVar[tuple[str, ...]] = ()
     """The names of the vectors (d,) that each client stores between rounds. For `delta`, use `stores_updates`."""
-    gradients: ClassVar[bool] = False
+    needs_full_gradient: ClassVar[bool] = False
     """Whether the hooks need each client's gradient at the global model, which costs one more pass over its data."""
-    informed: ClassVar[bool] = False
+    needs_fisher: ClassVar[bool] = False
     """Whether the hooks need each client's Fisher information, which costs one pass over its data for each class."""
     trains_offline: ClassVar[bool] = False
     """Whether absent clients train too. They run the hooks without per-client numbers, and send nothing."""
-    one_model: ClassVar[str | None] = None
+    single_model_reason: ClassVar[str | None] = None
     """The reason why the hooks cannot be used in a clustered strategy, for the error message; None if they can."""
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Run before local training. Return how to modify it, for example with a term to add to every gradient."""
-        return PLAIN
+        return NO_ADJUSTMENTS
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Run after local training. Return named vectors (C, d) for the clients to store or for the server to sum.
 
         The result must hold the new value of every name in `stored_vectors`.
         """
         return {}
 
-    def known(self, lane: Before) -> Mapping[str, Rows]:
+    def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
         """Return the value (C, d) of each stored vector that the server already has. Only the change is compressed.
 
         By default these are the vectors that the clients stored. Override this if a vector does not start from zero.
         """
-        return lane.own
+        return lane.stored
 
     @property
-    def idle(self) -> bool:
+    def has_no_hooks(self) -> bool:
         """Whether the object overrides neither `before_training` nor `after_training`, so that both can be skipped."""
         cls = type(self)
-        return cls.begin is ClientHalf.begin and cls.remember is ClientHalf.remember
+        return cls.before_training is ClientHooks.before_training and cls.after_training is ClientHooks.after_training

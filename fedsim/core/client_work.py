@@ -10,7 +10,7 @@
     start    the global parameters, (d,) float32
     round    the round number, from 1
     rng      a NumPy generator that is specific to (seed, round, client)
-    state    the `state` of this client's previous `Work`, or None the first time
+    state    the `state` of this client's previous `LocalTrainingResult`, or None the first time
 
 If `train` also has a parameter `shared`, it receives the (d,) float32 vectors that the strategy sends to all clients.
 If it has a parameter `client`, it receives the client's id.
@@ -20,7 +20,7 @@ module with the global parameters, and either changes it in place or returns ano
 
     personalize(module, state) -> module or None
 
-Clients can send a few scalars instead of a vector by returning `Work(scalars=...)`. The class then needs a second
+Clients can send a few scalars instead of a vector by returning `LocalTrainingResult(scalars=...)`. The class then needs a second
 method, which reconstructs the delta from the decoded scalars. It has no access to the client's data:
 
     restore(scalars, start, lr, rng) -> delta
@@ -34,18 +34,18 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 
-ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
-SHARED = "shared"
+TRAIN_ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
+SHARED_ARGUMENT = "shared"
 """The optional parameter of `train` that receives the strategy's broadcast vectors."""
-CLIENT = "client"
+CLIENT_ARGUMENT = "client"
 """The optional parameter of `train` that receives the client's id."""
 
 
 @dataclass(frozen=True)
-class Work:
+class LocalTrainingResult:
     """The result of one client's local training, which the `train` method of a custom training class returns.
 
     Attributes
@@ -59,7 +59,7 @@ class Work:
 
     Examples
     --------
-    >>> Work(delta=[0.5, -0.5], metrics={"loss": 0.25}).metrics
+    >>> LocalTrainingResult(delta=[0.5, -0.5], metrics={"loss": 0.25}).metrics
     {'loss': 0.25}
     """
 
@@ -70,16 +70,16 @@ class Work:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ClientWork:
+class TrainingMethod:
     """Base class of the configs for `client.work`, the local training method."""
 
     name: str
 
-    takes: ClassVar[tuple[str, ...]] = ()
+    extra_keys: ClassVar[tuple[str, ...]] = ()
     """The keys of `client:` that only this method accepts."""
-    batches: ClassVar[int | None] = None
+    default_steps: ClassVar[int | None] = None
     """The default number of local steps if `client:` sets neither steps nor epochs. None means one epoch."""
-    restores: ClassVar[bool] = False
+    sends_scalars: ClassVar[bool] = False
     """Whether clients send scalars from which `restore` reconstructs their deltas."""
     personalizes: ClassVar[bool] = False
     """Whether `personalize` turns the global model and a client's state into the client's own model."""
@@ -91,28 +91,28 @@ class ClientWork:
         """
         return None
 
-    def scalars(self, client: Any) -> int | None:
+    def count_scalars(self, client: Any) -> int | None:
         """Return how many numbers a client uploads instead of a full update, or None if not known in advance."""
         return None
 
-    def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for each key of the `client:` section that conflicts with this training method."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnWork(ClientWork):
+class BuiltInTraining(TrainingMethod):
     """fedsim's built-in local training, which takes steps of `client.optimizer` on the client's batches."""
 
     name: Literal["sgd"] = "sgd"
 
 
-BUILT_IN = lazy_catalogue("fedsim.clients.works", "name")
+BUILT_IN = create_lazy_catalog("fedsim.clients.works", "name")
 
 
-def catalogue() -> Mapping[str, type[ClientWork]]:
+def get_catalog() -> Mapping[str, type[TrainingMethod]]:
     """Return the built-in local training methods by name."""
-    return {"sgd": OwnWork, **BUILT_IN()}
+    return {"sgd": BuiltInTraining, **BUILT_IN()}
 
 
-AnyWork = Annotated[ClientWork, OneOf("name", catalogue, "fedsim.plugins.client_work:EXTENSION_POINT")]
+AnyTrainingMethod = Annotated[TrainingMethod, OneOf("name", get_catalog, "fedsim.plugins.client_work:EXTENSION_POINT")]

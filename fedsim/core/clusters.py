@@ -21,7 +21,7 @@ from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strat
 
 
 @dataclass(frozen=True)
-class Question:
+class ClientQuery:
     """A query that a clustered strategy sends to M clients before it assigns them to its k models.
 
     Attributes
@@ -32,12 +32,12 @@ class Question:
     clients : (M,) ascending client ids. None queries all clients, whether they are available or not.
     """
 
-    what: Literal["losses", "deltas"]
+    kind: Literal["losses", "deltas"]
     clients: Ids | None = None
 
 
 @dataclass(frozen=True)
-class Placement:
+class ClusterAssignment:
     """An assignment of all N clients to the k models of a clustered strategy.
 
     Attributes
@@ -47,8 +47,8 @@ class Placement:
         that is not listed is discarded.
     """
 
-    of: Ids
-    origins: Ids
+    client_models: Ids
+    parent_models: Ids
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class ClusterRule(Strategy, ABC):
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not work when the server keeps several models."""
         if not isinstance(self.inner, Rule):
             yield (
@@ -74,9 +74,9 @@ class ClusterRule(Strategy, ABC):
                 f"{self.inner.name} cannot update a cluster's model; use an aggregation rule like fedavg",
             )
             return
-        for part, key in ((self.inner, "inner.name"), (self.inner.corrected_by(), "inner.correction")):
-            if part is not None and part.one_model is not None:
-                yield key, f"is not supported when clients move between clusters: {part.one_model}"
+        for part, key in ((self.inner, "inner.name"), (self.inner.get_correction(), "inner.correction")):
+            if part is not None and part.single_model_reason is not None:
+                yield key, f"is not supported when clients move between clusters: {part.single_model_reason}"
         if self.weights != self.inner.weights:
             yield (
                 "weights",
@@ -95,9 +95,9 @@ class ClusterRule(Strategy, ABC):
         return inner
 
     @property
-    def remembers(self) -> bool:  # type: ignore[override]  # a class variable in the base class
+    def stores_updates(self) -> bool:  # type: ignore[override]  # a class variable in the base class
         """Whether clients store their last update, as the aggregation rule under `inner:` decides."""
-        return self.rule.remembers
+        return self.rule.stores_updates
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
@@ -105,11 +105,11 @@ class ClusterRule(Strategy, ABC):
         return self.rule.memory_of
 
     @property
-    def starts(self) -> int:
+    def num_initial_models(self) -> int:
         """The number of server models in round 1. Each model has its own random initialization."""
         return 1
 
-    def pace(self, round: int) -> float:
+    def get_server_lr_factor(self, round: int) -> float:
         """Return the factor that scales the server learning rate in a round."""
         return 1.0
 
@@ -117,17 +117,19 @@ class ClusterRule(Strategy, ABC):
     def start(self, population: Population) -> Any:
         """Return the state before round 1, in which all clients are assigned to the first model."""
 
-    def asks(self, state: Any, cohort: Cohort) -> Question | None:
+    def build_query(self, state: Any, cohort: Cohort) -> ClientQuery | None:
         """Return a query for the clients' losses or updates before this round, or None to keep the clusters."""
         return None
 
     @abstractmethod
-    def place(self, state: Any, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Any, Placement | None]:
+    def assign_clients(
+        self, state: Any, cohort: Cohort, answers: npt.NDArray[Any]
+    ) -> tuple[Any, ClusterAssignment | None]:
         """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
 
         This is called only after `build_query` returned a query. `answers` has one row for each queried client.
         """
 
-    def tells(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
+    def get_report_arrays(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
         """Return named arrays that describe the clusters, for the plots of `fedsim report`."""
         return {}

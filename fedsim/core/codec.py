@@ -27,12 +27,12 @@ class Codec(ABC):
     Examples
     --------
     >>> class Half(Codec):
-    ...     def code(self, vector, chance):
+    ...     def compress(self, vector, chance):
     ...         return vector.astype(np.float16).astype(vector.dtype)
     ...
-    ...     def nbytes(self, size):
+    ...     def count_bytes(self, size):
     ...         return 2 * size
-    >>> Half().code(np.array([0.1]), np.random.default_rng(0)).tolist()
+    >>> Half().compress(np.array([0.1]), np.random.default_rng(0)).tolist()
     [0.0999755859375]
     """
 
@@ -51,7 +51,7 @@ class Codec(ABC):
     """Whether the decoded vector equals the input in expectation."""
 
     @abstractmethod
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Compress and decompress a vector.
 
         Parameters
@@ -65,35 +65,35 @@ class Codec(ABC):
         """
 
     @abstractmethod
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         """Return the compressed size in bytes of a vector with `size` entries."""
 
-    def whole(self, size: int) -> bool:
+    def is_lossless(self, size: int) -> bool:
         """Return whether compression is lossless for vectors with `size` entries."""
         return False
 
-    def variance(self, size: int) -> float | None:
+    def get_variance_bound(self, size: int) -> float | None:
         """Return a bound omega on the error of this codec C, such that E ||C(x) - x||^2 <= omega ||x||^2.
 
         None means that no bound is known. An unbiased codec needs the bound for error feedback.
         """
         return None
 
-    def contraction(self, size: int) -> float | None:
+    def get_contraction_factor(self, size: int) -> float | None:
         """Return the contraction factor delta in (0, 1] of this codec C, or None if it has none.
 
         It satisfies E ||C(x) - x||^2 <= (1 - delta) ||x||^2.
         """
         return None
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options."""
         if self.weights is not None and self.feedback != "ef21":
             yield "weights", "is only used with feedback: ef21 (EF21-W); set feedback: ef21, or remove this key"
         if isinstance(self.weights, tuple) and not all(0 < weight < float("inf") for weight in self.weights):
             yield "weights", "every client weight must be positive and finite"
 
-    def fits(self, size: int) -> str | None:
+    def find_length_problem(self, size: int) -> str | None:
         """Return an error as `key: message` if a vector with `size` entries cannot be compressed; else None."""
         return None
 

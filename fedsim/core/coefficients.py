@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from fedsim.core.contracts import Cohort, Constant, Rule
-from fedsim.core.sums import DELTA, LAG, Asked, ClientDots, ClientRows, Dot, Vector
+from fedsim.core.contracts import Cohort, Rule, RunConstant
+from fedsim.core.sums import DELTA, MODEL_LAG, ClientDots, ClientRows, Dot, SumRequest, Vector
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ class Coefficients:
     fresh: Vector
     stale: Vector | None = None
 
-    def rescaled(self, factors: Vector | None) -> Coefficients:
+    def rescale_stored(self, factors: Vector | None) -> Coefficients:
         """Return a copy in which the coefficients of the stored updates are multiplied by `factors` (N,), if given."""
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
@@ -54,25 +54,27 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     """
     assert rule.linear, f"{type(rule).__name__} is not linear: its update has no coefficients"
     num_participants = len(cohort)
-    width = num_participants + (len(weights) if rule.remembers else 0)
-    mean = rule.memory_mean(state)
+    width = num_participants + (len(weights) if rule.stores_updates else 0)
+    mean = rule.get_stored_update_mean(state)
     if mean is not None:
         # Write the running mean of the stored updates as coefficients.
         state = replace_array(state, mean, np.concatenate([np.zeros(num_participants), weights]))
     sums = {name: _sum_unit_vectors(request, cohort, width) for name, request in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     coefficients = np.zeros(width) if update is None else update
-    return Coefficients(coefficients[:num_participants], coefficients[num_participants:] if rule.remembers else None)
+    return Coefficients(
+        coefficients[:num_participants], coefficients[num_participants:] if rule.stores_updates else None
+    )
 
 
-def _sum_unit_vectors(request: Asked, cohort: Cohort, width: int) -> Vector:
+def _sum_unit_vectors(request: SumRequest, cohort: Cohort, width: int) -> Vector:
     """Evaluate a requested sum on unit vectors: first the participants' deltas, then all clients' stored updates."""
     if isinstance(request, Dot):
         return np.zeros(1)  # in a linear rule, a dot product affects only the next state
     if isinstance(request, ClientDots):
         return np.zeros((len(cohort), 1))
     assert not isinstance(request, ClientRows), "a rule that requests individual rows must set linear = False"
-    if request.of == LAG:
+    if request.of == MODEL_LAG:
         return np.zeros(width)  # Old model versions are neither deltas nor stored updates.
     assert request.of == DELTA, "a linear rule may only request sums of deltas"
     coefficients, num_participants = np.zeros(width), len(cohort)
@@ -111,7 +113,7 @@ def _replace_array(value: Any, old: Vector, new: Vector) -> Any:
     """Return `value` with the array replaced, or None if it does not contain the array."""
     if value is old:
         return new
-    if isinstance(value, Constant):
+    if isinstance(value, RunConstant):
         return None  # a state may refer to constants, but they are not part of it
     if is_dataclass(value):
         for field in fields(value):

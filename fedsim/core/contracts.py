@@ -22,16 +22,16 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Lt
 
-from fedsim.core.client_hooks import NOTHING, OWN_MODEL, ClientHalf, Order
-from fedsim.core.config.catalogue import lazy_catalogue
-from fedsim.core.config.plain import LATER
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
+from fedsim.core.config.catalogue import create_lazy_catalog
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.config.tagged import OneOf
-from fedsim.core.local_work import LocalWork
+from fedsim.core.local_work import LocalTrainingConfig
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_optimizer import ServerOptimizer
-from fedsim.core.sums import Asked, ClientDots, ClientRows, Dot, LinearSum, Sums, Vector
+from fedsim.core.sums import ClientDots, ClientRows, Dot, LinearSum, SumRequest, Sums, Vector
 
-__all__ = ["Asked", "ClientDots", "ClientRows", "Dot", "LinearSum", "Order", "Sums", "Vector"]
+__all__ = ["ClientDots", "ClientInstructions", "ClientRows", "Dot", "LinearSum", "SumRequest", "Sums", "Vector"]
 
 Ids = npt.NDArray[np.int64]
 Parameters = npt.NDArray[np.float32]
@@ -48,12 +48,12 @@ else:
     StateT = TypeVar("StateT")
 
 
-class Constant:
+class RunConstant:
     """Base class of objects that never change during a run, so that checkpoints need not save them."""
 
 
 @dataclass(frozen=True)
-class Population(Constant):
+class Population(RunConstant):
     """The sizes, weights and participation probabilities of all N clients of a run, available or not.
 
     Attributes
@@ -77,19 +77,19 @@ class Population(Constant):
     probabilities: Vector | None = None
     steps: Ids | None = None
     seed: int = 0
-    coins: bool = False
-    work: LocalWork | None = None
+    has_independent_participation: bool = False
+    local_training: LocalTrainingConfig | None = None
 
     @property
     def num_clients(self) -> int:
         """The number of clients, N."""
         return len(self.weights)
 
-    def part(self, clients: Ids) -> Population:
+    def select_clients(self, clients: Ids) -> Population:
         """Return the subpopulation of `clients` (ascending ids), renumbered from 0 and with weights that sum to 1.
 
         >>> whole = Population(np.array([5, 1, 3]), np.array([0.5, 0.25, 0.25]))
-        >>> whole.part(np.array([0, 2])).weights.tolist(), whole.part(np.arange(3)) is whole
+        >>> whole.select_clients(np.array([0, 2])).weights.tolist(), whole.select_clients(np.arange(3)) is whole
         ([0.6666666666666666, 0.3333333333333333], True)
         """
         if len(clients) == self.num_clients:  # renormalizing could change the last bits of the weights
@@ -160,8 +160,8 @@ class Diagnostics:
     heuristics: tuple[str, ...] = ()
 
 
-SILENT = Diagnostics()
-WEIGHT, CUTOFF = ADDED_UP = ("weight", "cutoff")
+NO_DIAGNOSTICS = Diagnostics()
+WEIGHT, CUTOFF = SUMMED_DIAGNOSTICS = ("weight", "cutoff")
 """The names of the per-client diagnostics that are summed over a run."""
 
 
@@ -177,7 +177,7 @@ class Strategy(Generic[StateT]):
         strategy: {name: fedavg, weights: examples}
     """
 
-    remembers: ClassVar[bool] = False
+    stores_updates: ClassVar[bool] = False
     """True if each client stores the last update that it sent, so that the rule can use it in later rounds."""
     memory_of: ClassVar[MemoryOf] = "gradient"
     """The default for `memory.of`, which matters if the learning rate changes. With `update`, a stored update is used
@@ -194,7 +194,7 @@ class Strategy(Generic[StateT]):
         """The aggregation rule that updates the server model: this strategy, the rule that it wraps, or None."""
         return None
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options. fedsim reports them before training."""
         yield from ()
 
@@ -202,11 +202,11 @@ class Strategy(Generic[StateT]):
         """Return whether the clients' participation probabilities must be known before round 1."""
         return False
 
-    def needs_coins(self) -> str | None:
+    def get_option_needing_independence(self) -> str | None:
         """Return the name of an option that requires clients to participate independently, or None."""
         return None
 
-    def diagnostics(self, state: StateT, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: StateT, cohort: Cohort) -> Diagnostics:
         """Return the strategy's own metrics for a round. Every round must report the same names.
 
         Parameters
@@ -214,9 +214,9 @@ class Strategy(Generic[StateT]):
         state : the strategy's state before the round.
         cohort : the round's participants.
         """
-        return SILENT
+        return NO_DIAGNOSTICS
 
-    def memory_mean(self, state: StateT) -> Vector | None:
+    def get_stored_update_mean(self, state: StateT) -> Vector | None:
         """Return the weighted mean of all clients' stored updates if the state keeps one, and otherwise None."""
         return None
 
@@ -232,17 +232,17 @@ class PeerRule(Strategy):
 
 
 @dataclass(frozen=True)
-class Setting:
+class CorrectionContext:
     """The aggregation rule and the scenario sections that a drift correction checks for unsupported settings."""
 
     rule: Rule
-    client: LocalWork
+    client: LocalTrainingConfig
     participation: Any
     memory: Any
 
 
 @dataclass(frozen=True, kw_only=True)
-class Correction(ClientHalf, ABC, Generic[StateT]):
+class Correction(ClientHooks, ABC, Generic[StateT]):
     """Base class of client drift corrections, selected by `strategy: {correction: {name: ...}}`.
 
     An aggregation rule combines the clients' updates. A correction modifies their gradients during local training,
@@ -258,40 +258,40 @@ class Correction(ClientHalf, ABC, Generic[StateT]):
     ...     def start(self, params, population):
     ...         return ()
     ...
-    ...     def order(self, state, cohort):
-    ...         return Order(pull=0.1)  # Clients add 0.1 * (local - global parameters) to every gradient.
+    ...     def build_instructions(self, state, cohort):
+    ...         return ClientInstructions(pull=0.1)  # Clients add 0.1 * (local - global parameters) to every gradient.
     ...
     ...     def step(self, state, cohort, sums, update):
     ...         return state, update
-    >>> Proximal().order((), Cohort(1, np.array([0, 3]))).pull
+    >>> Proximal().build_instructions((), Cohort(1, np.array([0, 3]))).proximal_mu
     0.1
     """
 
     linear: ClassVar[bool] = True
     """True if `step` returns the rule's update unchanged, so that the rule's coefficients remain valid."""
 
-    off: ClassVar[str | None] = None
+    strength_option: ClassVar[str | None] = None
     """The name of the option that turns the correction off at 0, or None if there is no such option.
 
     The results are then bitwise identical to those of the rule without a correction.
     """
 
-    everybody: ClassVar[str | None] = None
+    full_participation_reason: ClassVar[str | None] = None
     """The reason why the model must be the mean of all clients after every round, for the error message; or None."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Yield (dotted scenario key, message) for each setting that this correction does not support."""
         yield from ()
 
-    def memory_means(self, state: StateT) -> Mapping[str, Vector]:
+    def get_stored_vector_means(self, state: StateT) -> Mapping[str, Vector]:
         """Return the server's running means of the clients' stored vectors, by name, so that fedsim can verify them."""
         return {}
 
-    def regrouped(self, state: StateT, audit: Callable[[str, Vector], Vector]) -> StateT:
+    def update_after_reclustering(self, state: StateT, sum_stored: Callable[[str, Vector], Vector]) -> StateT:
         """Return the correction's state after clients joined or left this model's cluster in a clustered strategy.
 
         fedsim recomputes the means of `get_stored_vector_means` itself. Override this method if anything else in the
@@ -300,7 +300,7 @@ class Correction(ClientHalf, ABC, Generic[StateT]):
         """
         return state
 
-    def exact(self) -> bool:
+    def converges_to_optimum(self) -> bool:
         """Return whether the correction reaches the exact optimum of quadratic problems under any participation.
 
         `fedsim check` tests this claim.
@@ -311,11 +311,11 @@ class Correction(ClientHalf, ABC, Generic[StateT]):
     def start(self, params: Parameters, population: Population) -> StateT:
         """Return the correction's state before round 1, given the initial model parameters and all clients."""
 
-    def order(self, state: StateT, cohort: Cohort) -> Order:
+    def build_instructions(self, state: StateT, cohort: Cohort) -> ClientInstructions:
         """Return the data to send to the clients along with the model."""
-        return NOTHING
+        return NO_INSTRUCTIONS
 
-    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Return the sums of client vectors that `step` needs in this round, as named requests like `LinearSum`."""
         return {}
 
@@ -340,7 +340,7 @@ AnyCorrection = Annotated[
     Any,
     OneOf(
         "name",
-        lazy_catalogue("fedsim.strategies.corrections", "name"),
+        create_lazy_catalog("fedsim.strategies.corrections", "name"),
         "fedsim.strategies.corrections.plugin:EXTENSION_POINT",
     ),
 ]
@@ -348,7 +348,7 @@ AnyCorrection = Annotated[
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rule(Strategy[StateT], ClientHalf, ABC):
+class Rule(Strategy[StateT], ClientHooks, ABC):
     """Base class of aggregation rules, the strategies with a server model.
 
     A rule is a frozen dataclass whose fields are its options. It implements three pure functions of an explicit state:
@@ -386,18 +386,18 @@ class Rule(Strategy[StateT], ClientHalf, ABC):
     """True if the rule uses each client's number of local steps, so that `Population.steps` must be known."""
     asynchronous: ClassVar[bool] = False
     """True if the rule is designed for a buffered server. By default, the probe compares such rules only there."""
-    forms: ClassVar[tuple[str, ...]] = ()
+    variant_options: ClassVar[tuple[str, ...]] = ()
     """The options that select a variant of the rule. The probe evaluates the rule once for each of their values."""
 
     server_lr: Annotated[float, Ge(0)] = 1.0
     """Server learning rate: the server adds server_lr * update to the parameters."""
-    server_schedule: AnySchedule | None = field(default=None, metadata=LATER)
+    server_schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
     """Schedule for server_lr over the rounds. The default is a constant rate."""
     server_optimizer: ServerOptimizer | None = None
     """Server optimizer, such as adam, that transforms the aggregated update. The default applies it unchanged."""
-    server_weight_decay: Annotated[float, Ge(0), Lt(1)] = field(default=0.0, metadata=LATER)
+    server_weight_decay: Annotated[float, Ge(0), Lt(1)] = field(default=0.0, metadata=ADDED_LATER)
     """Decoupled weight decay on the server: x <- x + rate * (update - server_weight_decay * x)."""
-    correction: AnyCorrection | None = field(default=None, metadata=LATER)
+    correction: AnyCorrection | None = field(default=None, metadata=ADDED_LATER)
     """Client drift correction during local training, such as scaffold. The default is none."""
 
     @property
@@ -406,32 +406,32 @@ class Rule(Strategy[StateT], ClientHalf, ABC):
         return self
 
     @property
-    def keeps_models(self) -> bool:
+    def has_client_models(self) -> bool:
         """Whether each client keeps its own model between rounds, instead of always starting from the server's."""
-        return OWN_MODEL in self.memories
+        return OWN_MODEL in self.stored_vectors
 
-    def receivers(self, state: StateT, round: int) -> Ids:
+    def select_model_receivers(self, state: StateT, round: int) -> Ids:
         """Return the ascending ids of the clients that replace their own model with the server's before a round.
 
         They need not take part in that round. This is called only if `stored_vectors` contains `OWN_MODEL`.
         """
         return np.zeros(0, np.int64)
 
-    def unbiased(self) -> bool:
+    def is_unbiased(self) -> bool:
         """Return whether the expected update equals the full-participation update if clients take part independently.
 
         `fedsim check` tests this claim by enumerating all possible sets of participants.
         """
         return False
 
-    def corrected_by(self) -> Correction | None:
+    def get_correction(self) -> Correction | None:
         """Return the client drift correction to apply, or None. Override this if the rule has a built-in one."""
         correction: Correction | None = self.correction
         return correction
 
-    def server_rate(self, round: int) -> float:
+    def get_server_lr(self, round: int) -> float:
         """Return the server learning rate of a round, counted from 1."""
-        return self.server_lr if self.server_schedule is None else self.server_schedule.rate(self.server_lr, round)
+        return self.server_lr if self.server_schedule is None else self.server_schedule.get_lr(self.server_lr, round)
 
     @abstractmethod
     def start(self, params: Parameters, population: Population) -> StateT:
@@ -447,12 +447,12 @@ class Rule(Strategy[StateT], ClientHalf, ABC):
         ScenarioError : an option is invalid for this population.
         """
 
-    def order(self, state: StateT, cohort: Cohort) -> Order:
+    def build_instructions(self, state: StateT, cohort: Cohort) -> ClientInstructions:
         """Return the data to send to the clients along with the model. The rule's client-side hooks receive it."""
-        return NOTHING
+        return NO_INSTRUCTIONS
 
     @abstractmethod
-    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sums of client updates from which `step` computes this round's model update.
 
         Parameters
@@ -483,7 +483,7 @@ class Rule(Strategy[StateT], ClientHalf, ABC):
         """
 
 
-class Process(Protocol):
+class ParticipationProcess(Protocol):
     """A participation process, which decides which clients are available in each round.
 
     It is independent of the strategy, so all strategies of a comparison see the same clients.
@@ -512,7 +512,7 @@ class Process(Protocol):
 
 
 @dataclass(frozen=True)
-class World:
+class EnvironmentInfo:
     """The facts about a run that a participation process or a communication graph is built from.
 
     Attributes
@@ -524,7 +524,7 @@ class World:
 
     Examples
     --------
-    >>> World(seed=1, num_clients=100).num_clients
+    >>> EnvironmentInfo(seed=1, num_clients=100).num_clients
     100
     """
 
@@ -533,5 +533,5 @@ class World:
     label_counts: Callable[[], npt.NDArray[np.int64]] | None = None
     folder: str = "."
     """The base folder of the scenario's relative paths."""
-    content: str = ""
+    input_hash: str = ""
     """A hash of the scenario's input files. Empty if they have not been hashed."""

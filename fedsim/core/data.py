@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 Inputs = npt.NDArray[np.float32] | npt.NDArray[np.int64]
 """Features (n, *shape): numbers, or token ids."""
-Answers = npt.NDArray[np.int64] | npt.NDArray[np.float32]
+TargetArray = npt.NDArray[np.int64] | npt.NDArray[np.float32]
 """Targets (n, *target_shape): classes or tokens as int64, numbers as float32."""
 
 
@@ -31,14 +31,14 @@ class Examples:
     """
 
     x: Inputs
-    y: Answers
+    y: TargetArray
 
     def __len__(self) -> int:
         return len(self.y)
 
 
 @dataclass(frozen=True)
-class Targets:
+class TargetSpec:
     """The shape and type of a dataset's targets, which determine the model's output size and the default loss.
 
     Attributes
@@ -50,19 +50,19 @@ class Targets:
 
     Examples
     --------
-    >>> Targets((), 10).numbers, Targets((3,), 0).numbers
+    >>> TargetSpec((), 10).is_regression, TargetSpec((3,), 0).is_regression
     (False, True)
     """
 
     shape: tuple[int, ...]
-    classes: int
-    integers: bool = False
-    masked: bool = False
+    num_classes: int
+    has_integer_inputs: bool = False
+    has_masked_targets: bool = False
 
     @property
-    def numbers(self) -> bool:
+    def is_regression(self) -> bool:
         """Whether the task is regression."""
-        return self.classes == 0
+        return self.num_classes == 0
 
     @property
     def size(self) -> int:
@@ -70,7 +70,7 @@ class Targets:
         return prod(self.shape)
 
     @classmethod
-    def of(cls, data: ClientData) -> Targets:
+    def from_data(cls, data: ClientData) -> TargetSpec:
         """Return the shape and type of a dataset's targets. If it has no `target_shape`, each target is one value."""
         features: Any = getattr(data, "input_dtype", np.float32)
         masked = getattr(data, "has_masked_targets", False)

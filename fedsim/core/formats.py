@@ -40,7 +40,7 @@ class VersionedFormat:
         """The format version that this release writes: 1 plus the number of migrations."""
         return len(self.migrations) + 1
 
-    def check(self, version: object, path: object) -> int:
+    def check_version(self, version: object, path: object) -> int:
         """Check that this release can read the format version of the file at `path`, and return that version.
 
         Raises
@@ -66,6 +66,6 @@ class VersionedFormat:
         ValueError : the file's version is not a positive integer.
         """
         upgraded = dict(content)
-        for migrate in self.migrations[self.check(content.get(KEY, 1), path) - 1 :]:
+        for migrate in self.migrations[self.check_version(content.get(KEY, 1), path) - 1 :]:
             upgraded = migrate(upgraded)
         return upgraded | {KEY: self.version}

@@ -53,7 +53,7 @@ class InputFields:
         return slices
 
 
-def find_fields(data: object) -> InputFields | None:
+def find_input_fields(data: object) -> InputFields | None:
     """Return the fields of a dataset whose inputs are a dict of arrays, and None for any other dataset."""
     fields = getattr(data, "input_fields", None)
     return fields if isinstance(fields, InputFields) else None

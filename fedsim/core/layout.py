@@ -40,7 +40,7 @@ class Buffers:
     read_only: int = 0
 
     @property
-    def writable(self) -> int:
+    def writable_size(self) -> int:
         """The number of buffer entries that a client's training may change."""
         return self.size - self.read_only
 
@@ -48,7 +48,7 @@ class Buffers:
     def writable_names(self) -> tuple[str, ...]:
         """The names of the buffers that a client's training may change."""
         ends = zip(self.names, accumulate(self.sizes), strict=True)
-        return tuple(name for name, end in ends if end <= self.writable)
+        return tuple(name for name, end in ends if end <= self.writable_size)
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
@@ -82,7 +82,7 @@ class Layout:
     >>> layout = Layout(("weight", "bias"), ((2, 3), (2,)))
     >>> layout.size
     8
-    >>> {name: view.shape for name, view in layout.views(np.zeros(8, np.float32)).items()}
+    >>> {name: view.shape for name, view in layout.split_into_views(np.zeros(8, np.float32)).items()}
     {'weight': (2, 3), 'bias': (2,)}
     """
 
@@ -106,7 +106,7 @@ class Layout:
         return sum(self.sizes)
 
     @property
-    def total(self) -> int:
+    def total_size(self) -> int:
         """The length of the model's flat vector, including parameters and buffers."""
         return self.size + self.buffers.size
 
@@ -115,7 +115,7 @@ class Layout:
         """Bytes needed to send the model to or from one client."""
         return 4 * self.size + self.buffers.nbytes
 
-    def views(self, flat: npt.NDArray[np.float32]) -> dict[str, npt.NDArray[np.float32]]:
+    def split_into_views(self, flat: npt.NDArray[np.float32]) -> dict[str, npt.NDArray[np.float32]]:
         """Split the last axis of flat model vectors into the named parameter tensors, as views without copying."""
         starts = self.offsets
         return {

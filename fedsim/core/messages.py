@@ -9,17 +9,17 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_hooks import NOTHING, Order
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import Sent, Sums
+from fedsim.core.sums import NodeRequest, Sums
 
 BUFFERS = "model.buffers"
 """The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""
 
-CARRY = "model.lora.carry"
+LORA_CARRY_FACTORS = "model.lora.carry"
 """The reserved name of per-client factors that rescale the LoRA entries of stored updates not trained in a round."""
 
-PAYLOAD = "payload_bytes"
+PAYLOAD_BYTES = "payload_bytes"
 """The statistic that counts uploaded bytes when clients do not send full model-sized vectors."""
 
 
@@ -44,13 +44,13 @@ class Failure:
     text: str
 
 
-LAST_OF_ONE = (
+BATCH_OF_ONE_ADVICE = (
     "batch normalization needs at least two examples; set `client.drop_last: true` to skip a last batch of one example"
 )
 """Advice for batch norm failing on a batch of one example. It replaces the usual advice to skip failed clients."""
 
 
-class Assignment(NamedTuple):
+class JobAssignment(NamedTuple):
     """One client's training job in buffered asynchronous training, as it is sent to the worker.
 
     Attributes
@@ -82,10 +82,10 @@ class BufferedWork:
         instructions.
     """
 
-    arrivals: tuple[Assignment, ...]
-    ahead: tuple[Assignment, ...]
+    arrivals: tuple[JobAssignment, ...]
+    early_jobs: tuple[JobAssignment, ...]
     models: Mapping[int, Parameters]
-    orders: Mapping[int, Order]
+    instructions: Mapping[int, ClientInstructions]
 
 
 @dataclass(frozen=True)
@@ -111,29 +111,29 @@ class Task:
     --------
     >>> from fedsim.core import LinearSum
     >>> task = Task(1, np.zeros(10, np.float32), np.array([0, 4]), {"update": LinearSum(np.ones(2))})
-    >>> task.trainees.tolist()
+    >>> task.clients_to_train.tolist()
     [0, 4]
     """
 
     round: int
     params: Parameters
     clients: Ids
-    sums: Mapping[str, Sent]
-    remember: bool = False
+    sums: Mapping[str, NodeRequest]
+    store_updates: bool = False
     attempt: int = 0
-    struck: tuple[Failure, ...] = ()
-    order: Order = NOTHING
-    everyone: Ids | None = None
+    crashed: tuple[Failure, ...] = ()
+    instructions: ClientInstructions = NO_INSTRUCTIONS
+    all_clients: Ids | None = None
     buffered: BufferedWork | None = None
     receivers: Ids | None = None
     offline: Ids | None = None
 
     @property
-    def trainees(self) -> Ids:
+    def clients_to_train(self) -> Ids:
         """The ascending ids of all clients that this task may train."""
         if self.buffered is None:
             return self.clients
-        return np.union1d(self.clients, [job.client for job in self.buffered.ahead]).astype(np.int64)
+        return np.union1d(self.clients, [job.client for job in self.buffered.early_jobs]).astype(np.int64)
 
 
 @dataclass(frozen=True)

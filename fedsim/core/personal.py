@@ -18,10 +18,10 @@ from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Literal, Protocol
 
 from fedsim.core.client_hooks import Rows, StepHook
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.contracts import Parameters
-from fedsim.core.local_work import Counts, LocalWork
+from fedsim.core.local_work import Counts, LocalTrainingConfig
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,7 @@ class PersonalMethod:
         """Whether the method changes the local steps, so that it cannot be combined with custom local training."""
         return self.freezes or type(self).train is not PersonalMethod.train
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
@@ -157,14 +157,14 @@ class PersonalMethod:
         """Run one round of local training for a batch of clients. Override this to change the training procedure."""
         lane.train()
 
-    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+    def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return how many batch gradients each client computes per round, which determines its simulated time.
 
         `counts` holds each client's number of examples.
         """
-        return work.steps(counts)
+        return work.count_steps(counts)
 
-    def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
+    def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return each client's personalized parameters (C, d) for evaluation.
 
         `params` holds the server's shared tensors together with each client's private tensors.
@@ -172,10 +172,10 @@ class PersonalMethod:
         return params
 
 
-def with_length(work: LocalWork, epochs: int | None, steps: int | None) -> LocalWork:
+def with_training_length(work: LocalTrainingConfig, epochs: int | None, steps: int | None) -> LocalTrainingConfig:
     """Return a copy of the training settings `work` with the given `epochs` or `steps`, if either is set.
 
-    >>> with_length(LocalWork(local_steps=5), 2, None).epochs
+    >>> with_training_length(LocalTrainingConfig(local_steps=5), 2, None).epochs
     2
     """
     if epochs is None and steps is None:
@@ -183,8 +183,8 @@ def with_length(work: LocalWork, epochs: int | None, steps: int | None) -> Local
     return replace(work, local_epochs=epochs if steps is None else None, local_steps=steps)
 
 
-catalogue = lazy_catalogue("fedsim.personal", "method")
+get_catalog = create_lazy_catalog("fedsim.personal", "method")
 """Returns the built-in methods by name."""
 
-AnyPersonalMethod = Annotated[PersonalMethod, OneOf("method", catalogue, "fedsim.personal.plugin:EXTENSION_POINT")]
+AnyPersonalMethod = Annotated[PersonalMethod, OneOf("method", get_catalog, "fedsim.personal.plugin:EXTENSION_POINT")]
 """The type of a key that accepts any `PersonalMethod`, selected by `method`."""

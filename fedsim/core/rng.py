@@ -35,27 +35,27 @@ _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2 = np.uint64(0x94D049BB133111EB)
 
 
-def digest(seed: int, purpose: str, *numbers: int) -> int:
+def derive_key(seed: int, purpose: str, *numbers: int) -> int:
     """Hash (seed, purpose, numbers) to a 128-bit key, so that different purposes get independent streams."""
     # The separator appears in no purpose. Without it, ("a", 12) would collide with ("a1", 2).
     text = "\x1f".join([str(seed), purpose, *map(str, numbers)])
     return int.from_bytes(blake2b(text.encode(), digest_size=16).digest(), "little")
 
 
-def digest_rounds(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
+def derive_round_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
     """Return the random key for one round, or an array (2, C, 1) of keys for C clients in different rounds.
 
     >>> rows = np.arange(2)[:, None]
-    >>> bool(bits(digest_rounds(1, "a", np.array([3, 4])), rows)[1] == bits(digest(1, "a", 4), rows)[1])
+    >>> bool(draw_bits(derive_round_keys(1, "a", np.array([3, 4])), rows)[1] == draw_bits(derive_key(1, "a", 4), rows)[1])
     True
     """
     if not isinstance(rounds, np.ndarray):
-        return digest(seed, purpose, rounds)
-    halves = {round: divmod(digest(seed, purpose, round), 2**64)[::-1] for round in set(rounds.tolist())}
+        return derive_key(seed, purpose, rounds)
+    halves = {round: divmod(derive_key(seed, purpose, round), 2**64)[::-1] for round in set(rounds.tolist())}
     return np.array([halves[round] for round in rounds.tolist()], np.uint64).T[:, :, None]
 
 
-def stream(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
+def create_generator(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
     """Return a reproducible Philox generator.
 
     Parameters
@@ -64,12 +64,14 @@ def stream(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
     purpose : a name for this use of randomness. Different names give independent streams.
     numbers : further parts of the key, usually just the round.
 
-    >>> float(stream(1, "example", 7).random()) == float(stream(1, "example", 7).random())
+    >>> float(create_generator(1, "example", 7).random()) == float(create_generator(1, "example", 7).random())
     True
-    >>> bool((stream(1, "example", 7).random(3) == stream(1, "example", 7).random(5)[:3]).all())
+    >>> bool((create_generator(1, "example", 7).random(3) == create_generator(1, "example", 7).random(5)[:3]).all())
     True
     """
-    key: Any = _PhiloxKey(digest(seed, purpose, *numbers))  # NumPy accepts any ISeedSequence, despite its type hints
+    key: Any = _PhiloxKey(
+        derive_key(seed, purpose, *numbers)
+    )  # NumPy accepts any ISeedSequence, despite its type hints
     return np.random.Generator(np.random.Philox(key))
 
 
@@ -90,7 +92,7 @@ def _mix_bits(z: U64) -> U64:
     return z ^ (z >> np.uint64(31))
 
 
-def bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
+def draw_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     """Return 64 random bits for each element of the broadcast `coordinates` (non-negative integers).
 
     `key` comes from `derive_key`. The result at (i, j, ...) depends only on the key and on i, j, ...
@@ -108,20 +110,20 @@ def bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     return np.broadcast_to(state, shape) if state.shape != shape else state
 
 
-def uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
+def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
     """Return a reproducible uniform random number in [0, 1) for each element of the broadcast `coordinates`."""
     # Keep 53 bits, as many as float64 holds exactly.
-    return (bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return (draw_bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
-def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
+def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
     """Return a matrix of reproducible uniform random numbers, computed on the device of `columns` (CPU or GPU).
 
     PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
     arithmetic shift into a logical one.
 
     >>> rows, columns = np.array([0, 7]), np.arange(50)
-    >>> np.array_equal(uniform_rows(digest(1, "a"), rows, columns), uniforms(digest(1, "a"), rows[:, None], columns))
+    >>> np.array_equal(draw_uniform_rows(derive_key(1, "a"), rows, columns), draw_uniforms(derive_key(1, "a"), rows[:, None], columns))
     True
     """
 
@@ -129,13 +131,13 @@ def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.
         return (z >> count) & ((1 << (64 - count)) - 1)
 
     high, golden, first, second = np.array([key >> 64, _GOLDEN, _MIX_1, _MIX_2], np.uint64).view(np.int64)
-    z = bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
+    z = draw_bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
     z = (z ^ shifted(z, 30)) * first
     z = (z ^ shifted(z, 27)) * second
     return shifted(z ^ shifted(z, 31), 11).astype(np.float64) * 2.0**-53
 
 
-def permutations(
+def draw_permutations(
     key: Key, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
     """Return a reproducible random order of each client's examples, independent of the other clients in the call.
@@ -154,7 +156,7 @@ def permutations(
     width = int(counts.max(initial=0))
     indices = np.arange(width, dtype=np.int64)
     # Use 63 bits, so that the largest value is free for the padding, which must sort last.
-    order = bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
+    order = draw_bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
     if (counts != width).any():
         order[indices[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
     return np.argsort(order, axis=1, kind="stable").astype(np.int64, copy=False)
@@ -188,15 +190,15 @@ class RoundUniforms:
     key: tuple[int, str, int]
     bits: npt.NDArray[np.uint32]
 
-    def below(self, chances: BernoulliThresholds) -> Mask:
+    def is_below(self, thresholds: BernoulliThresholds) -> Mask:
         """Return a mask of the clients whose random number is below their probability: one Bernoulli draw each."""
-        mask: Mask = self.bits < chances.whole
-        ties = np.flatnonzero(self.bits == chances.whole)
+        mask: Mask = self.bits < thresholds.whole
+        ties = np.flatnonzero(self.bits == thresholds.whole)
         if ties.size:
             seed, purpose, round = self.key
             mask[ties] = (
-                uniforms(digest(seed, f"{purpose}.close", round), ties)
-                < np.broadcast_to(chances.rest, self.bits.shape)[ties]
+                draw_uniforms(derive_key(seed, f"{purpose}.close", round), ties)
+                < np.broadcast_to(thresholds.rest, self.bits.shape)[ties]
             )
         return mask
 
@@ -204,6 +206,6 @@ class RoundUniforms:
 @lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
 def draw_round_uniforms(seed: int, purpose: str, round: int, size: int) -> RoundUniforms:
     """Draw one uniform random number for each of `size` clients in a round. The numbers do not depend on `size`."""
-    raw = stream(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
+    raw = create_generator(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
     # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
     return RoundUniforms((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

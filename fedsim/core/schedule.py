@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 
 
@@ -25,9 +25,9 @@ class Schedule(ABC):
     """Advance the schedule by `round`, or by local `step`. Steps are counted from 1 again in every round."""
 
     @abstractmethod
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the learning rate in round or step number `count` (from 1), given the initial learning rate."""
 
 
-AnySchedule = Annotated[Schedule, OneOf("kind", lazy_catalogue("fedsim.optimizers.schedules", "kind"))]
+AnySchedule = Annotated[Schedule, OneOf("kind", create_lazy_catalog("fedsim.optimizers.schedules", "kind"))]
 """The type of a key that accepts any learning rate schedule, selected by `kind`."""

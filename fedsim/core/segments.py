@@ -28,7 +28,7 @@ def _gather(rows: Rows, slices: list[slice]) -> Rows:
 
 
 @dataclass(frozen=True)
-class Segments:
+class ParameterRoles:
     """The role of each tensor of a model: shared with the server, private to each client, or frozen.
 
     - *Shared* tensors form the server's model. Strategies, codecs and privacy noise see only these.
@@ -38,12 +38,12 @@ class Segments:
 
     The tensors of one role form a flat vector of their own: parameters first, then buffers, in the model's order.
 
-    >>> segments = Segments(Layout(("body", "head"), ((2,), (1,))), private_names=frozenset({"head"}))
-    >>> segments.shared.names, segments.take(np.array([1.0, 2.0, 3.0]), "private").tolist()
+    >>> segments = ParameterRoles(Layout(("body", "head"), ((2,), (1,))), private_names=frozenset({"head"}))
+    >>> segments.shared.names, segments.extract(np.array([1.0, 2.0, 3.0]), "private").tolist()
     (('body',), [3.0])
     """
 
-    whole: Layout
+    full_layout: Layout
     private_names: frozenset[str] = frozenset()
     frozen_names: frozenset[str] = frozenset()
 
@@ -58,7 +58,7 @@ class Segments:
         return self._build_layout("private")
 
     @property
-    def all_shared(self) -> bool:
+    def is_fully_shared(self) -> bool:
         """Whether all tensors are sent to the server, so that none is private or frozen."""
         return not (self.private_names or self.frozen_names)
 
@@ -70,17 +70,17 @@ class Segments:
         """Return the indices of the parameter tensors that have any of the given roles, such as `private`."""
         return frozenset[int]().union(*(self._indices[role] for role in roles))
 
-    def take(self, whole: Rows, role: Role) -> Rows:
+    def extract(self, whole: Rows, role: Role) -> Rows:
         """Extract the shared, private or frozen entries from flat vectors of the full model. This may return a view."""
         return _gather(whole, [span.whole for span in self._ranges[role] if span.whole.start < whole.shape[-1]])
 
-    def take_buffers(self, buffers: Rows, role: Role) -> Rows:
+    def extract_buffers(self, buffers: Rows, role: Role) -> Rows:
         """Extract the shared, private or frozen entries from flat vectors of all buffers. This may return a view."""
-        size = self.whole.size
+        size = self.full_layout.size
         slices = [span.whole for span in self._ranges[role] if span.whole.start >= size]
         return _gather(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
-    def put(self, whole: Rows, role: Role, part: Rows) -> None:
+    def insert(self, whole: Rows, role: Role, part: Rows) -> None:
         """Write the shared, private or frozen entries `part` into flat vectors of the full model, in place."""
         for span in self._ranges[role]:
             if span.whole.start < whole.shape[-1]:
@@ -88,13 +88,13 @@ class Segments:
 
     @cached_property
     def _indices(self) -> dict[Role, list[int]]:
-        roles = [self.get_role(name) for name in self.whole.names]
+        roles = [self.get_role(name) for name in self.full_layout.names]
         return {role: [k for k, tensor_role in enumerate(roles) if tensor_role == role] for role in get_args(Role)}
 
     @cached_property
     def _ranges(self) -> dict[Role, list[_Range]]:
         by_role: dict[Role, list[_Range]] = {"shared": [], "private": [], "frozen": []}
-        layout, first = self.whole, 0
+        layout, first = self.full_layout, 0
         for name, size in zip(layout.names + layout.buffers.names, layout.sizes + layout.buffers.sizes, strict=True):
             ranges = by_role[self.get_role(name)]
             end = ranges[-1].part.stop if ranges else 0
@@ -106,7 +106,7 @@ class Segments:
         return by_role
 
     def _build_layout(self, role: Role) -> Layout:
-        layout, buffers = self.whole, self.whole.buffers
+        layout, buffers = self.full_layout, self.full_layout.buffers
         buffer_indices = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
         indices = self._indices[role]
         return Layout(

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.layout import Layout
 
@@ -18,7 +18,7 @@ Parameters = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True)
-class Server:
+class ServerStepInfo:
     """The information that a server optimizer receives for one step.
 
     Attributes
@@ -30,13 +30,13 @@ class Server:
 
     Examples
     --------
-    >>> Server(round=1, params=np.zeros(3, np.float32)).rate
+    >>> ServerStepInfo(round=1, params=np.zeros(3, np.float32)).lr
     1.0
     """
 
     round: int
     params: Parameters
-    rate: float = 1.0
+    lr: float = 1.0
     layout: Layout | None = None
 
 
@@ -67,7 +67,7 @@ class CountedMoments:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transform(ABC):
+class UpdateTransform(ABC):
     """Base class of server optimizers, which transform the aggregated update before the server applies it.
 
     A subclass is a frozen dataclass whose fields are its options. The methods are pure functions of an explicit state,
@@ -75,13 +75,13 @@ class Transform(ABC):
 
     Examples
     --------
-    >>> class Sign(Transform):
+    >>> class Sign(UpdateTransform):
     ...     def init(self, params):
     ...         return ()
     ...
     ...     def apply(self, state, update, server):
     ...         return state, np.sign(update)
-    >>> Sign().apply((), np.array([0.3, -2.0]), Server(1, np.zeros(2, np.float32)))
+    >>> Sign().apply((), np.array([0.3, -2.0]), ServerStepInfo(1, np.zeros(2, np.float32)))
     ((), array([ 1., -1.]))
     """
 
@@ -90,7 +90,7 @@ class Transform(ABC):
         """Return the server optimizer's initial state, given the model's initial parameters."""
 
     @abstractmethod
-    def apply(self, state: Any, update: Vector, server: Server) -> tuple[Any, Vector]:
+    def apply(self, state: Any, update: Vector, server: ServerStepInfo) -> tuple[Any, Vector]:
         """Apply the server optimizer to the aggregated update of one round.
 
         Parameters
@@ -104,15 +104,17 @@ class Transform(ABC):
         The next state and the transformed (d,) update, which the server multiplies by `server.lr` and adds.
         """
 
-    def rest(self, state: Any, server: Server) -> tuple[Any, Vector | None]:
+    def apply_without_update(self, state: Any, server: ServerStepInfo) -> tuple[Any, Vector | None]:
         """Handle a round without an aggregated update. Return the next state, and an update to apply or None."""
         return state, None
 
 
 ServerOptimizer = Annotated[
-    Transform,
+    UpdateTransform,
     OneOf(
-        "kind", lazy_catalogue("fedsim.optimizers.server", "kind"), "fedsim.optimizers.server.plugin:EXTENSION_POINT"
+        "kind",
+        create_lazy_catalog("fedsim.optimizers.server", "kind"),
+        "fedsim.optimizers.server.plugin:EXTENSION_POINT",
     ),
 ]
 """The type of a key that accepts any server optimizer, selected by `kind`."""

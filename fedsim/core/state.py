@@ -19,7 +19,7 @@ from typing import IO, Any, Self, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.contracts import Constant
+from fedsim.core.contracts import RunConstant
 from fedsim.renamed import RENAMED
 
 SAVED_AS = "saved_as"
@@ -39,7 +39,7 @@ class VariableSizeState(ABC):
     """Base class of state dataclasses whose number of nested dataclasses can change during a run."""
 
     @abstractmethod
-    def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
+    def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
         """Return an instance with the same structure as the checkpoint `arrays`, into which they can be restored.
 
         The values of the instance are ignored.
@@ -47,7 +47,7 @@ class VariableSizeState(ABC):
 
 
 def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
-    if isinstance(value, Constant):
+    if isinstance(value, RunConstant):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
         return ((_get_saved_name(f), getattr(value, f.name)) for f in fields(value))
@@ -67,10 +67,10 @@ def _join(prefix: str, name: str) -> str:
     return f"{prefix}.{name}" if prefix else name
 
 
-def flatten(state: Any, prefix: str = "") -> Arrays:
+def flatten_state(state: Any, prefix: str = "") -> Arrays:
     """Convert nested dataclasses, mappings, sequences, arrays, numbers and None to arrays keyed by dotted name.
 
-    >>> sorted(flatten({"a": np.zeros(2), "b": (1, 2.5)}))
+    >>> sorted(flatten_state({"a": np.zeros(2), "b": (1, 2.5)}))
     ['a', 'b.0', 'b.1']
 
     Raises
@@ -81,7 +81,7 @@ def flatten(state: Any, prefix: str = "") -> Arrays:
     if children is not None:
         arrays: Arrays = {}
         for name, child in children:
-            parts = flatten(child, _join(prefix, name))
+            parts = flatten_state(child, _join(prefix, name))
             if duplicates := arrays.keys() & parts.keys():
                 raise UnsavableError(
                     f"two different values in the state have the same name, {min(duplicates)}; rename one of them"
@@ -105,14 +105,14 @@ def pack_state(state: Any) -> Arrays:
         mappings and sequences.
     """
     outline = json.dumps(_build_outline(state, ""), separators=(",", ":"))
-    return flatten(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
+    return flatten_state(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
 
 
 def _build_outline(value: Any, prefix: str) -> Any:
     """Describe a value's structure for JSON: a type name, or a type name and the outlines of its children."""
     if value is None:
         return "none"
-    if isinstance(value, Constant):
+    if isinstance(value, RunConstant):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
         parts = {name: _build_outline(part, _join(prefix, name)) for name, part in _iterate_children(value) or ()}
@@ -147,7 +147,7 @@ def _convert_key(key: Any, prefix: str) -> str | int:
     )
 
 
-def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
+def restore_state(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
     """Rebuild a nested state from the named arrays that `pack_state` wrote to a checkpoint.
 
     Parameters
@@ -156,9 +156,9 @@ def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequen
         were added after the arrays were stored. For arrays without an outline, it supplies the whole structure.
     modules : the modules in which to look first for a dataclass that `template` does not contain.
 
-    >>> restore({"n": 0}, pack_state({"n": 7, "seen": [3]}))
+    >>> restore_state({"n": 0}, pack_state({"n": 7, "seen": [3]}))
     {'n': 7, 'seen': [3]}
-    >>> restore({"n": 0}, flatten({"n": 7}))
+    >>> restore_state({"n": 0}, flatten_state({"n": 7}))
     {'n': 7}
     """
     outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _build_outline(template, "")
@@ -178,7 +178,9 @@ def _restore_value(
 
     if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""
-        template = template.shaped({n.removeprefix(head): array for n, array in arrays.items() if n.startswith(head)})
+        template = template.build_template(
+            {n.removeprefix(head): array for n, array in arrays.items() if n.startswith(head)}
+        )
         outline = outline if OUTLINE in arrays else _build_outline(template, prefix)
     kind: str = outline if isinstance(outline, str) else outline[0]
     parts: Any = () if isinstance(outline, str) else outline[1]

@@ -24,20 +24,20 @@ import numpy as np
 import numpy.typing as npt
 
 Vector = npt.NDArray[np.float64]
-Over = Literal["cohort", "all memories"]
+SumScope = Literal["cohort", "all memories"]
 DELTA = "delta"
 BUFFERS = "buffers"
 """The vector (b,) of a module's buffers, which change without being trained. No rule requests it."""
-LAG = "lag"
+MODEL_LAG = "lag"
 """The name of the vector x_s - x (d,): the model version that a client started from, minus the current model.
 
 A buffered server answers a `LinearSum` of it from its own versions. Request it only if an update is stale.
 """
-LOST = "lost of "
+ROUNDING_ERROR_PREFIX = "lost of "
 """Put this before the name of a stored vector to request its rounding error: the stored minus the computed value.
 
 It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
-UNSENT = "unsent "
+UNSENT_PREFIX = "unsent "
 """A name prefix for a hook's vector that needs no separate upload. It is neither compressed nor counted as traffic."""
 Sums = Mapping[str, Vector]
 """The float64 results by the names that `ask` gave them.
@@ -64,10 +64,10 @@ class BatchContribution:
     clients : the clients' ids (C,).
     """
 
-    places: Mapping[Over, _Ids]
+    positions: Mapping[SumScope, _Ids]
     vectors: Mapping[str, _Rows]
     memories: Mapping[str, tuple[_Ids, _Rows]]
-    rounded: Callable[[str], _Rows]
+    get_rounded: Callable[[str], _Rows]
     clients: _Ids
 
 
@@ -76,31 +76,31 @@ class _Request:
 
     of: str
 
-    def length(self, size: int, buffers: int = 0) -> int:
+    def get_result_length(self, size: int, buffers: int = 0) -> int:
         """Return the length of the requested vector, given the model's numbers of parameters and buffer entries."""
         return buffers if self.of == BUFFERS else size
 
-    def rescaled(self, factors: Vector, clients: _Ids) -> Self:
+    def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
         """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,).
 
         `clients` holds the ids of the round's participants. A request that reads no stored update is returned as it is.
         """
         return self
 
-    def uniform_weight(self, *, coarse: bool) -> float | None:
+    def get_uniform_weight(self, *, coarse: bool) -> float | None:
         """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None.
 
         `coarse` is True if stored updates are rounded to less than float32.
         """
         return None
 
-    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
+    def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
         """Convert the sum that a node (a group of clients) has accumulated to the array that it sends to the server."""
-        return np.zeros(self.length(size, buffers)) if total is None else np.asarray(total)
+        return np.zeros(self.get_result_length(size, buffers)) if total is None else np.asarray(total)
 
-    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+    def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Add up the partial sums that the nodes (groups of clients) sent, in the given order."""
-        total = np.zeros(self.length(size, buffers))
+        total = np.zeros(self.get_result_length(size, buffers))
         for reply in replies:
             total += reply
         return total
@@ -109,14 +109,14 @@ class _Request:
 class _PerClient(_Request):
     """Base class of requests whose result has one row per client. In a reply, each row starts with its client's id."""
 
-    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
+    def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
         """Concatenate the per-client rows that a node (a group of clients) has collected into its reply."""
-        return np.concatenate(total or [np.zeros((0, 1 + self.length(size, buffers)))])
+        return np.concatenate(total or [np.zeros((0, 1 + self.get_result_length(size, buffers)))])
 
-    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+    def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Merge the per-client rows of all replies, sort them by client id, and drop the id column."""
         rows = sorted((row for reply in replies for row in reply), key=lambda row: row[0])
-        return np.stack([row[1:] for row in rows]) if rows else np.zeros((0, self.length(size, buffers)))
+        return np.stack([row[1:] for row in rows]) if rows else np.zeros((0, self.get_result_length(size, buffers)))
 
     @staticmethod
     def _append_rows(total: Total, clients: _Ids, rows: _Rows) -> Total:
@@ -153,22 +153,22 @@ class LinearSum(_Request):
     stale: Vector | None = None
     stored: bool = False
     of: str = DELTA
-    over: Over = "cohort"
+    over: SumScope = "cohort"
 
     @property
-    def reads(self) -> bool:
+    def reads_stored_updates(self) -> bool:
         """Whether the sum uses the updates that clients stored in earlier rounds."""
         return self.stale is not None and self.of == DELTA
 
     @property
-    def cohort_memory(self) -> str | None:
+    def cohort_memory_name(self) -> str | None:
         """The name of the stored vector that the sum reads for the round's participants, or None."""
         return self.of if self.stale is not None and self.over == "cohort" else None
 
     @property
-    def vector(self) -> str | None:
+    def uploaded_vector(self) -> str | None:
         """The name of the vector that clients upload for this sum, or None if it needs no upload of its own."""
-        return None if self.of.startswith(UNSENT) else self.of
+        return None if self.of.startswith(UNSENT_PREFIX) else self.of
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
@@ -176,27 +176,27 @@ class LinearSum(_Request):
         return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
 
     @property
-    def options(self) -> list[Any]:
+    def serialized_fields(self) -> list[Any]:
         """The request's fields other than its coefficients, as JSON values for sending it to a worker."""
         return [self.stale is not None, self.stored, self.of, self.over]
 
-    def in_float64(self) -> LinearSum:
+    def to_float64(self) -> LinearSum:
         """Return a copy of the request whose coefficients are float64 arrays, even if they were integers or lists."""
         stale = None if self.stale is None else np.asarray(self.stale, np.float64)
         return LinearSum(np.asarray(self.fresh, np.float64), stale, self.stored, self.of, self.over)
 
-    def at(self, places: npt.NDArray[Any]) -> LinearSum:
+    def select_clients(self, places: npt.NDArray[Any]) -> LinearSum:
         """Return a copy of the request that keeps only the coefficients of the clients at the given positions."""
         stale = None if self.stale is None else self.stale[places]
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
-    def rescaled(self, factors: Vector, clients: _Ids) -> LinearSum:
+    def rescale_stored(self, factors: Vector, clients: _Ids) -> LinearSum:
         """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
         if self.stale is None or self.of != DELTA:  # Only updates scale with the learning rate; controls do not.
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
-    def same(self, other: Asked, *, coarse: bool) -> bool:
+    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether another request gives the same sum. `coarse` is True if stored updates are rounded."""
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
@@ -205,7 +205,7 @@ class LinearSum(_Request):
         mine, theirs = self.coefficients, other.coefficients
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
-    def uniform_weight(self, *, coarse: bool) -> float | None:
+    def get_uniform_weight(self, *, coarse: bool) -> float | None:
         """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None."""
         is_plain_sum = (
             self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
@@ -216,24 +216,26 @@ class LinearSum(_Request):
             else None
         )
 
-    def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
+    def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
         """Add the weighted vectors of a batch of clients to a running sum, in place. A sum of None counts as zero."""
-        positions = terms.places[self.over]
+        positions = terms.positions[self.over]
         total = add_rows(
-            total, self.fresh[positions], terms.rounded(self.of) if self.stored else terms.vectors[self.of]
+            total, self.fresh[positions], terms.get_rounded(self.of) if self.stored else terms.vectors[self.of]
         )
-        if self.stale is None or self.cohort_memory not in terms.memories:
+        if self.stale is None or self.cohort_memory_name not in terms.memories:
             return total
         stored_at, rows = terms.memories[self.of]
         return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
-    def add_absent(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
+    def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
         """Add the stored vectors `rows` of absent clients to a running sum. `places` index their coefficients."""
         return total if self.stale is None else add_rows(total, self.stale[places], rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
         """Compute the sum in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
-        if self.of.startswith(LOST) or self.of == LAG:  # Here nothing is rounded, and all start from one model.
+        if (
+            self.of.startswith(ROUNDING_ERROR_PREFIX) or self.of == MODEL_LAG
+        ):  # Here nothing is rounded, and all start from one model.
             return np.zeros(vectors[DELTA].shape[1])
         cohort = self.over == "cohort"
         total: Vector = (self.fresh if cohort else self.fresh[clients]) @ vectors[self.of]
@@ -256,41 +258,41 @@ class _InnerProducts(_Request):
 
     of = DELTA
     over: ClassVar[Literal["cohort"]] = "cohort"
-    vector: ClassVar[None] = None
+    uploaded_vector: ClassVar[None] = None
 
     @property
-    def reads(self) -> bool:
+    def reads_stored_updates(self) -> bool:
         """Whether the inner products use the updates that clients stored in earlier rounds."""
         return "h" in (self.one, self.other)
 
     @property
-    def cohort_memory(self) -> str | None:
+    def cohort_memory_name(self) -> str | None:
         """The name of the stored vector that the inner products read (`delta`), or None if they read none."""
-        return DELTA if self.reads else None
+        return DELTA if self.reads_stored_updates else None
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
         """The per-client weights of the inner products, as a tuple with one array."""
         return (self.weights,)
 
-    def length(self, size: int, buffers: int = 0) -> int:
+    def get_result_length(self, size: int, buffers: int = 0) -> int:
         """Return 1, because an inner product is a single number for a model of any size."""
         return 1
 
-    def in_float64(self) -> Self:
+    def to_float64(self) -> Self:
         """Return a copy of the request whose weights are a float64 array."""
         return replace(self, weights=np.asarray(self.weights, np.float64))
 
-    def at(self, places: npt.NDArray[Any]) -> Self:
+    def select_clients(self, places: npt.NDArray[Any]) -> Self:
         """Return a copy of the request that keeps only the weights of the participants at the given positions."""
         return replace(self, weights=self.weights[places])
 
-    def rescaled(self, factors: Vector, clients: _Ids) -> Self:
+    def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
         """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
         power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
-    def same(self, other: Asked, *, coarse: bool) -> bool:
+    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether another request asks for the same inner products with the same weights."""
         if not isinstance(other, type(self)) or {self.one, self.other} != {other.one, other.other}:
             return False
@@ -300,7 +302,7 @@ class _InnerProducts(_Request):
         """Return the positions (k,) of the batch's clients that have both vectors, and their inner products (k,)."""
         deltas = stored = batch.vectors[DELTA]
         positions = np.arange(len(deltas))
-        if self.reads:
+        if self.reads_stored_updates:
             positions, stored = batch.memories.get(DELTA, (positions[:0], deltas[:0]))
             deltas = deltas[positions]
         left, right = (stored if name == "h" else deltas for name in (self.one, self.other))
@@ -331,14 +333,14 @@ class Dot(_InnerProducts):
     """
 
     @property
-    def options(self) -> list[Any]:
+    def serialized_fields(self) -> list[Any]:
         """The names of the two vectors in the inner product, as JSON values for sending the request to a worker."""
         return [self.one, self.other]
 
-    def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
+    def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
         """Add the weighted inner products of a batch of clients to a running sum, and return that sum."""
         positions, products = self._compute_batch_products(terms)
-        weights = self.weights[terms.places["cohort"][positions]]
+        weights = self.weights[terms.positions["cohort"][positions]]
         total = np.zeros(1) if total is None else total
         # Add one client at a time, so that the rounding does not depend on the size of the batches.
         for weight, product in zip(weights.tolist(), products.tolist(), strict=True):
@@ -374,11 +376,11 @@ class ClientRows(_PerClient):
     of: str = DELTA
 
     over: ClassVar[Literal["cohort"]] = "cohort"
-    reads: ClassVar[bool] = False
-    cohort_memory: ClassVar[None] = None
+    reads_stored_updates: ClassVar[bool] = False
+    cohort_memory_name: ClassVar[None] = None
 
     @property
-    def vector(self) -> str:
+    def uploaded_vector(self) -> str:
         """The name of the vector that clients upload for this request, such as `delta`."""
         return self.of
 
@@ -388,27 +390,27 @@ class ClientRows(_PerClient):
         return () if self.selected is None else (np.asarray(self.selected, np.float64),)
 
     @property
-    def options(self) -> list[Any]:
+    def serialized_fields(self) -> list[Any]:
         """The request's fields other than its client mask, as JSON values for sending it to a worker."""
         return ["rows", self.selected is not None, self.of]
 
-    def in_float64(self) -> ClientRows:
+    def to_float64(self) -> ClientRows:
         """Return a copy of the request whose mask of selected clients is a float64 array."""
         return self if self.selected is None else ClientRows(self.coefficients[0], self.of)
 
-    def at(self, places: npt.NDArray[Any]) -> ClientRows:
+    def select_clients(self, places: npt.NDArray[Any]) -> ClientRows:
         """Return a copy of the request that covers only the participants at the given positions."""
         return self if self.selected is None else ClientRows(self.selected[places], self.of)
 
-    def same(self, other: Asked, *, coarse: bool) -> bool:
+    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether another request asks for the same vector of the same clients."""
-        if not isinstance(other, ClientRows) or self.options != other.options:
+        if not isinstance(other, ClientRows) or self.serialized_fields != other.serialized_fields:
             return False
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
-    def add(self, total: Total, terms: BatchContribution) -> Total:
+    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
         """Append the vectors of a batch's selected clients to the rows collected so far."""
-        positions = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.places["cohort"]])
+        positions = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.positions["cohort"]])
         return self._append_rows(total, terms.clients[positions], terms.vectors[self.of][positions])
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
@@ -435,15 +437,15 @@ class ClientDots(_PerClient, _InnerProducts):
     """
 
     @property
-    def options(self) -> list[Any]:
+    def serialized_fields(self) -> list[Any]:
         """The request's type and the names of its two vectors, as JSON values for sending it to a worker."""
         return ["dots", self.one, self.other]
 
-    def add(self, total: Total, terms: BatchContribution) -> Total:
+    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
         """Append one weighted inner product for each client of a batch to the rows collected so far."""
         positions, products = self._compute_batch_products(terms)
         rows = np.zeros((len(terms.clients), 1))
-        rows[positions, 0] = self.weights[terms.places["cohort"][positions]] * np.asarray(products)
+        rows[positions, 0] = self.weights[terms.positions["cohort"][positions]] * np.asarray(products)
         return self._append_rows(total, terms.clients, rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
@@ -460,47 +462,47 @@ class StoredRows(_PerClient):
 
     of = DELTA
     over: ClassVar[Literal["all memories"]] = "all memories"
-    reads: ClassVar[bool] = True
-    cohort_memory: ClassVar[str] = DELTA
-    vector: ClassVar[None] = None
+    reads_stored_updates: ClassVar[bool] = True
+    cohort_memory_name: ClassVar[str] = DELTA
+    uploaded_vector: ClassVar[None] = None
     coefficients: ClassVar[tuple[Vector, ...]] = ()
-    options: ClassVar[list[Any]] = ["stored"]
+    serialized_fields: ClassVar[list[Any]] = ["stored"]
 
     @staticmethod
-    def split(result: Vector) -> tuple[_Ids, Vector]:
+    def split_result(result: Vector) -> tuple[_Ids, Vector]:
         """Split the server's combined result into the ascending client ids (k,) and their stored updates (k, d)."""
         return result[:, 0].astype(np.int64), result[:, 1:]
 
-    def at(self, places: npt.NDArray[Any]) -> StoredRows:
+    def select_clients(self, places: npt.NDArray[Any]) -> StoredRows:
         """Return the request unchanged, because it has no per-client coefficients to select from."""
         return self
 
-    def add(self, total: Total, terms: BatchContribution) -> Total:
+    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
         """Append the stored updates of a batch of participants to the rows collected so far."""
         positions, rows = terms.memories[DELTA]
-        return self.add_absent(total, terms.clients[positions], positions, rows)
+        return self.add_absent_clients(total, terms.clients[positions], positions, rows)
 
-    def add_absent(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
+    def add_absent_clients(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
         """Append the stored updates `rows` of absent clients to the rows collected so far."""
         return self._append_rows(total, clients, rows)
 
-    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+    def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Merge the stored updates of all replies and sort them by client id, which stays in the first column."""
-        rows = self.finish([*replies], size)
+        rows = self.build_node_reply([*replies], size)
         return rows[np.argsort(rows[:, 0])]
 
 
-Asked = LinearSum | Dot | ClientRows | ClientDots
+SumRequest = LinearSum | Dot | ClientRows | ClientDots
 """A request that a strategy can make."""
-Sent = Asked | StoredRows
+NodeRequest = SumRequest | StoredRows
 """A request that a node can receive."""
 
 
-def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> Sent:
+def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:
     """Rebuild a sum request on a worker from its serialized fields and an iterator over its coefficient arrays.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
-    >>> restore_request(request.options, iter(request.coefficients)).same(request, coarse=True)
+    >>> restore_request(request.serialized_fields, iter(request.coefficients)).is_equivalent(request, coarse=True)
     True
     """
     if options[0] == "stored":
@@ -530,13 +532,13 @@ def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
     return total
 
 
-def create_zero_sums(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
+def create_zero_sums(asked: Mapping[str, SumRequest], size: int, buffers: int = 0) -> dict[str, Vector]:
     """Return the result of each sum request for a round without participants: zeros, or an array without rows."""
-    return {name: request.combine([], size, buffers) for name, request in asked.items()}
+    return {name: request.combine_replies([], size, buffers) for name, request in asked.items()}
 
 
-COHORT = "cohort"
-CORRECTION = "correction:"
+COHORT_SUM = "cohort"
+CORRECTION_PREFIX = "correction:"
 """The prefix of the names of the sums that a drift correction requests."""
 
 
@@ -552,32 +554,32 @@ class SumPlan:
         that sum is not needed.
     """
 
-    sent: Mapping[str, Sent]
-    source: Mapping[str, str]
-    cohort: tuple[str, float] | None
+    requests: Mapping[str, NodeRequest]
+    answered_by: Mapping[str, str]
+    cohort_sum: tuple[str, float] | None
 
     def split_by_requester(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
         """Split a round's sums into those that the aggregation rule requested and those of its drift correction."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
-        for name, source in self.source.items():
-            target = correction if name.startswith(CORRECTION) else rule
-            target[name.removeprefix(CORRECTION)] = sums[source]
+        for name, source in self.answered_by.items():
+            target = correction if name.startswith(CORRECTION_PREFIX) else rule
+            target[name.removeprefix(CORRECTION_PREFIX)] = sums[source]
         return rule, correction
 
     @property
     def needs_all_nodes(self) -> bool:
         """Whether nodes without participants must also reply, because a sum covers all stored updates."""
-        return any(request.over == "all memories" for request in self.sent.values())
+        return any(request.over == "all memories" for request in self.requests.values())
 
     @property
-    def vectors(self) -> int:
+    def num_uploaded_vectors(self) -> int:
         """The number of model-sized vectors that each client uploads: its update, plus any others that are summed."""
-        names = {DELTA, *(request.of for request in self.sent.values())} - {BUFFERS}
-        return sum(not name.startswith((LOST, UNSENT)) for name in names)
+        names = {DELTA, *(request.of for request in self.requests.values())} - {BUFFERS}
+        return sum(not name.startswith((ROUNDING_ERROR_PREFIX, UNSENT_PREFIX)) for name in names)
 
 
-def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:
+def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: bool, needs_cohort_sum: bool) -> SumPlan:
     """Remove duplicates from a strategy's sum requests, and return the plan for a round with `size` participants.
 
     Parameters
@@ -586,70 +588,76 @@ def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: 
     needs_cohort_sum : whether the plain sum of the participants' updates is needed. It is derived from a proportional
         sum if there is one, and requested otherwise.
     """
-    sent: dict[str, Asked] = {}
+    sent: dict[str, SumRequest] = {}
     source: dict[str, str] = {}
-    for name, original in asked.items():
-        if not coarse and original.of.startswith(LOST):
+    for name, original in requests.items():
+        if not rounds_stored and original.of.startswith(ROUNDING_ERROR_PREFIX):
             continue
-        request = original.in_float64()
-        duplicate = next((other for other, planned in sent.items() if request.same(planned, coarse=coarse)), None)
+        request = original.to_float64()
+        duplicate = next(
+            (other for other, planned in sent.items() if request.is_equivalent(planned, coarse=rounds_stored)), None
+        )
         source[name] = duplicate or name
         if duplicate is None:
             sent[name] = request
-    if not variance or size == 0:
+    if not needs_cohort_sum or size == 0:
         return SumPlan(sent, source, None)
     for name, planned in sent.items():
-        weight = planned.uniform_weight(coarse=coarse)
+        weight = planned.get_uniform_weight(coarse=rounds_stored)
         if weight is not None:
             return SumPlan(sent, source, (name, 1.0 / weight))
-    sent[COHORT] = LinearSum(np.ones(size))
-    return SumPlan(sent, source, (COHORT, 1.0))
+    sent[COHORT_SUM] = LinearSum(np.ones(size))
+    return SumPlan(sent, source, (COHORT_SUM, 1.0))
 
 
-def group_by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[tuple[int, _Ids]]:
+def group_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False) -> list[tuple[int, _Ids]]:
     """Group clients by the node that trains them. Return (node, positions in `clients`) pairs in ascending order."""
     nodes = clients % num_nodes
     order = nodes.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.
     ends = [0, *accumulate(np.bincount(nodes, minlength=num_nodes).tolist())]
-    return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
+    return [
+        (node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if include_empty or end > first
+    ]
 
 
-def select_node_share(asked: Sent, places: _Ids, everyone: _Ids) -> Sent:
+def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) -> NodeRequest:
     """Return the part of a sum request that concerns the clients of one node.
 
     `places` are the positions of the node's participants in the cohort, and `everyone` holds all its client ids.
     """
-    return asked.at(everyone if asked.over == "all memories" else places)
+    return asked.select_clients(everyone if asked.over == "all memories" else places)
 
 
-def reduce(parts: Sequence[Sums], asked: Mapping[str, Sent], size: int, buffers: int = 0) -> Sums:
+def combine_node_replies(parts: Sequence[Sums], asked: Mapping[str, NodeRequest], size: int, buffers: int = 0) -> Sums:
     """Combine the partial sums of all nodes in float64, in the given order. Without replies, the sums are zero."""
-    return {name: request.combine([part[name] for part in parts], size, buffers) for name, request in asked.items()}
+    return {
+        name: request.combine_replies([part[name] for part in parts], size, buffers) for name, request in asked.items()
+    }
 
 
-def join(reply: Vector, later: Vector) -> Vector:
+def join_partial_replies(reply: Vector, later: Vector) -> Vector:
     """Join two replies to one request for different clients of a node: add sums, and concatenate per-client rows."""
     return reply + later if reply.ndim == 1 else np.concatenate([reply, later])
 
 
 Statistics = Mapping[str, float]
-NOTHING: Statistics = {}
+NO_STATISTICS: Statistics = {}
 """Empty statistics. Adding them to other statistics changes nothing."""
 
 
-def add(one: Statistics, other: Statistics) -> dict[str, float]:
+def add_statistics(one: Statistics, other: Statistics) -> dict[str, float]:
     """Add two mappings of statistics, such as client counts and losses, key by key.
 
-    >>> add({"clients": 2, "loss": 1.5}, {"clients": 1})
+    >>> add_statistics({"clients": 2, "loss": 1.5}, {"clients": 1})
     {'clients': 3, 'loss': 1.5}
     """
     return dict(one) | {name: one.get(name, 0) + value for name, value in other.items()}
 
 
-def add_exactly(parts: Iterable[Statistics]) -> dict[str, float]:
+def sum_statistics_exactly(parts: Iterable[Statistics]) -> dict[str, float]:
     """Add many statistics with correct rounding, so that the result does not depend on their order.
 
-    >>> add_exactly([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
+    >>> sum_statistics_exactly([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
     {'x': 1.0}
     """
     values_by_name: dict[str, list[float]] = {}

@@ -5,17 +5,17 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.data import fetched, images
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.synthetic import SyntheticData
 
-__all__ = ["Partitioned", "QuadraticData", "SyntheticData", "catalogue"]
+__all__ = ["Partitioned", "QuadraticData", "SyntheticData", "get_catalog"]
 
 
 @cache
-def catalogue() -> dict[str, type[Any]]:
+def get_catalog() -> dict[str, type[Any]]:
     """Return the config class of each built-in dataset.
 
     Returns
@@ -24,10 +24,10 @@ def catalogue() -> dict[str, type[Any]]:
 
     Examples
     --------
-    >>> catalogue()["digits"](clients=5).load(seed=1).num_clients
+    >>> get_catalog()["digits"](clients=5).load(seed=1).num_clients
     5
     """
-    classes = discover(__name__, __path__, "dataset")
+    classes = discover_config_classes(__name__, __path__, "dataset")
     for package in (fetched, images):
-        classes |= discover(package.__name__, package.__path__, "dataset")
+        classes |= discover_config_classes(package.__name__, package.__path__, "dataset")
     return dict(sorted(classes.items()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources import Source, catalogue
+from fedsim.data.sources import Source, get_catalog
 
 
 class DatasetConfig:
@@ -23,15 +23,15 @@ class DatasetConfig:
 class DownloadedDataset(DatasetConfig):
     """The base class of datasets that the user must first download with `fedsim data get`."""
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the dataset has not been downloaded."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            yield "dataset", source.missing()
+        source = get_catalog()[self.dataset]
+        if not source.is_downloaded:
+            yield "dataset", source.describe_missing_download()
 
     def _require_download(self) -> Source:
         """Return the dataset's entry in the download cache. Raise ScenarioError if it has not been downloaded."""
-        source = catalogue()[self.dataset]
-        if not source.is_here:
-            raise ScenarioError(f"data.dataset: {source.missing()}")
+        source = get_catalog()[self.dataset]
+        if not source.is_downloaded:
+            raise ScenarioError(f"data.dataset: {source.describe_missing_download()}")
         return source

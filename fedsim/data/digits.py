@@ -15,11 +15,11 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.normalise import Normalization, normalize_data
 
 _NUM_IMAGES = 1797
 
@@ -39,17 +39,17 @@ class Digits(DatasetConfig):
     """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the images that is held out as the global test set, stratified by label."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 1
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if there are too few images for the clients."""
         train = _NUM_IMAGES - int(_NUM_IMAGES * self.test_fraction)
-        needed = self.clients * self.partition.least
+        needed = self.clients * self.partition.required_examples_per_client
         if needed > train:
             yield (
                 "clients",
@@ -61,9 +61,9 @@ class Digits(DatasetConfig):
         table = _load_table(_find_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()
-        train = hold_out(y, self.test_fraction, seed)
+        train = hold_out_stratified(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
-        partitioned = partition_pool(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
+        partitioned = partition_examples(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
 

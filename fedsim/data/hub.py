@@ -13,10 +13,10 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import Reads, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.inputs import InputPathMarker, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import with_reader
+from fedsim.data.lazy import attach_reader
 from fedsim.data.lazy_datasets import index_datasets
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
@@ -24,7 +24,7 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import warn_if_rows_are_large
 from fedsim.data.reading.frames import ColumnNames
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.normalise import Normalization, normalize_data
 from fedsim.plugins.dataset_cache import summing_loaded_sizes
 from fedsim.plugins.errors import InvalidPluginError
 
@@ -37,7 +37,7 @@ class Hub(DatasetConfig):
     """
 
     dataset: Literal["hub"] = "hub"
-    path: Annotated[str, Reads(or_name=True)]
+    path: Annotated[str, InputPathMarker(or_name=True)]
     """The dataset's name on the Hub, such as ylecun/mnist, or a folder relative to the scenario file."""
     subset: str | None = None
     """The name of the dataset's configuration on the Hub, if it has several."""
@@ -57,27 +57,27 @@ class Hub(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if `test` is null. The split is stratified by
     label, or by client for the natural partition."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    lazy: bool = field(default=False, metadata=LATER)
+    lazy: bool = field(default=False, metadata=ADDED_LATER)
     """Read the features batch by batch, instead of loading them into memory."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and not isinstance(self.partition, Natural):
             yield "clients", f"is required by the {self.partition.kind} partition; set the number of clients"
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the package flwr-datasets is not installed."""
         if find_spec("flwr_datasets") is None:
             yield "dataset", "hub needs the package flwr-datasets; run pip install flwr-datasets"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the files of a local dataset folder, for the scenario hash. A dataset on the Hub has none."""
-        local = place_of(self.path, folder)
+        local = resolve_path(self.path, folder)
         files = sorted(file for file in local.rglob("*") if file.is_file()) if local.is_dir() else []
         names = {file.relative_to(local).as_posix(): file for file in files}
         # Hidden files are not part of the data.
@@ -85,11 +85,11 @@ class Hub(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Load the training and test splits, downloading them if needed, and partition the training examples."""
-        for key, message in self.problems_in(folder):
+        for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         from flwr_datasets import FederatedDataset
 
-        local = place_of(self.path, folder)
+        local = resolve_path(self.path, folder)
         name = str(local) if local.is_dir() else self.path
         # Shuffling would make the partition depend on a seed of flwr-datasets.
         source = FederatedDataset(dataset=name, subset=self.subset, partitioners={}, shuffle=False)
@@ -115,9 +115,9 @@ class Hub(DatasetConfig):
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
             data = hold_out_per_client(
-                partition(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed
+                partition(rows.arrays, name, divisor=1.0, texts=rows.class_names), self.test_per_client, seed
             )
-            return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
+            return attach_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with summing_loaded_sizes():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:

@@ -1,7 +1,7 @@
 """Lazy loading of client data: the targets and the partition are in memory, and features are read batch by batch.
 
 Partitions never look at features. So fedsim partitions row numbers in place of examples, with the same code as for
-arrays, and `with_reader` then attaches the object that reads a row.
+arrays, and `attach_reader` then attaches the object that reads a row.
 
 Each read has a key that seeds its random transforms:
 
@@ -23,12 +23,12 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError, rng
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.normalise import Normalise, Statistics
+from fedsim.data.reading.normalise import ChannelStatistics, Normalization
 
 Array = npt.NDArray[Any]
 ALIGNMENT = 64
 """Batches start at a multiple of this many bytes, as PyTorch's own tensors do, so training need not copy them."""
-MEASURED_EXAMPLES = 1024
+MAX_NORMALIZATION_EXAMPLES = 1024
 """For lazily loaded data, `normalise: channel` computes its statistics from at most this many training examples."""
 
 
@@ -43,13 +43,13 @@ class ExampleReader(Protocol):
     def uses_global_generators(self) -> bool:
         """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
 
-    def reading(self) -> AbstractContextManager[Any]:
+    def batch_context(self) -> AbstractContextManager[Any]:
         """Return the context manager that surrounds the `read` calls of one batch."""
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
         """Return the features of example number `row`, or raise `ExampleError`. `key` seeds any random transforms."""
 
-    def describe(self, row: int) -> str:
+    def describe_row(self, row: int) -> str:
         """Return the scenario key and the name of an example, as a prefix for error messages."""
 
 
@@ -87,7 +87,7 @@ class LazyArray:
         distinct, inverse = np.unique(rows, return_inverse=True)
         repeats = len(distinct) < rows.size
         wanted = distinct if repeats else rows.reshape(-1)
-        x = self.read(wanted, rng.bits(rng.digest(self.seed, "lazy.fixed"), wanted), training=False)
+        x = self.read(wanted, rng.draw_bits(rng.derive_key(self.seed, "lazy.fixed"), wanted), training=False)
         return (x[inverse.reshape(-1)] if repeats else x).reshape(*rows.shape, *self.example_shape)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
@@ -110,13 +110,13 @@ class LazyArray:
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
         """Read a batch of examples by row number and scale them. `keys` holds one random seed per example."""
         x = _allocate_aligned((len(rows), *self.example_shape), self.dtype)
-        with self.reader.reading():
+        with self.reader.batch_context():
             for index, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
                 example = self._check_example(self.reader.read(row, key, training=training), row)
                 x[index] = np.moveaxis(example, -1, 0) if self.channels_last else example
                 if example.dtype.kind == "f" and not np.isfinite(x[index]).all():
                     raise ExampleError(
-                        f"{self.reader.describe(row)} contains NaN or infinite numbers; fix or remove it"
+                        f"{self.reader.describe_row(row)} contains NaN or infinite numbers; fix or remove it"
                     )
         # These float32 operations are those of `Partitioned`, so lazy and in-memory data are bitwise identical.
         if self.divisor != 1.0:
@@ -129,9 +129,9 @@ class LazyArray:
     def _check_example(self, example: Array, row: int) -> Array:
         if example.shape != self.read_shape:
             text = f"has shape {example.shape}, but the first example has {self.read_shape}; give all examples one size"
-            raise ExampleError(f"{self.reader.describe(row)} {text}")
+            raise ExampleError(f"{self.reader.describe_row(row)} {text}")
         if example.dtype.kind not in ("iub" if self.dtype == np.int64 else "fiub"):
-            raise ExampleError(f"{self.reader.describe(row)} has type {example.dtype}, but {self.dtype} is needed")
+            raise ExampleError(f"{self.reader.describe_row(row)} has type {example.dtype}, but {self.dtype} is needed")
         return example
 
 
@@ -146,10 +146,10 @@ class LazyData(Partitioned):
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
         """Read the examples at `positions` (clients, batch) of the given clients, without random augmentation."""
-        index = self.index_of(clients, positions)
+        index = self.find_example_indices(clients, positions)
         return Examples(self.features[index], self.y[index])
 
-    def take(self, index: Ints) -> Examples:
+    def select_examples(self, index: Ints) -> Examples:
         """Select examples by their indices in the whole dataset, without reading their features yet."""
         return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
 
@@ -160,9 +160,11 @@ class LazyData(Partitioned):
         steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
         """
         features, (count, steps, width) = self.features, positions.shape
-        index = self.index_of(clients, positions.reshape(count, -1))
+        index = self.find_example_indices(clients, positions.reshape(count, -1))
         step_numbers = np.arange(first, first + steps)[:, None]
-        keys = rng.bits(rng.digest(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions)
+        keys = rng.draw_bits(
+            rng.derive_key(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions
+        )
         used = (np.arange(width) < sizes[:, :, None]).reshape(-1)
         x = features.read(features.rows[index.reshape(-1)[used]], keys.reshape(-1)[used], training=True)
         if not used.all():  # Padding repeats the previous example instead of reading it again.
@@ -170,18 +172,18 @@ class LazyData(Partitioned):
         return Examples(x.reshape(count, steps * width, *features.example_shape), self.y[index])
 
 
-def row_numbers(start: int, stop: int) -> Ints:
+def create_row_numbers(start: int, stop: int) -> Ints:
     """Return a column of row numbers, which replaces the real features while the examples are partitioned."""
     return np.arange(start, stop, dtype=np.int64)[:, None]
 
 
-def with_reader(
+def attach_reader(
     numbered: Partitioned,
     reader: ExampleReader,
     seed: int,
     *,
     divisor: float | None,
-    normalise: Normalise,
+    normalise: Normalization,
     channels_last: bool = False,
 ) -> LazyData:
     """Return lazily loaded client data, given partitioned row numbers and a reader for those rows.
@@ -199,7 +201,7 @@ def with_reader(
     """
     assert numbered.test is not None
     rows, test_rows = (cast("Ints", x[:, 0]) for x in (numbered.x, numbered.test.x))
-    with reader.reading():
+    with reader.batch_context():
         first = reader.read(int(rows[0]), 0, training=False)
     if first.dtype == np.uint8 and divisor is None and normalise != "channel":
         raise ScenarioError(
@@ -225,11 +227,11 @@ def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     return memory[start : start + size].view(dtype).reshape(shape)
 
 
-def _normalize_channels(x: LazyArray, normalization: Normalise, training: Ints) -> LazyArray:
+def _normalize_channels(x: LazyArray, normalization: Normalization, training: Ints) -> LazyArray:
     channels = x.example_shape[0]
     mean, std = (
         normalization.to_arrays(channels)
-        if isinstance(normalization, Statistics)
+        if isinstance(normalization, ChannelStatistics)
         else _measure_channels(x, np.sort(training))
     )
     shape = (channels, *[1] * (len(x.example_shape) - 1))
@@ -238,7 +240,7 @@ def _normalize_channels(x: LazyArray, normalization: Normalise, training: Ints) 
 
 def _measure_channels(x: LazyArray, training: Ints) -> tuple[Array, Array]:
     """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
-    sample = rng.stream(x.seed, "lazy.statistics").permutation(training)[:MEASURED_EXAMPLES]
+    sample = rng.create_generator(x.seed, "lazy.statistics").permutation(training)[:MAX_NORMALIZATION_EXAMPLES]
     means, variances = (np.array(column) for column in zip(*_iterate_moments(x, sample), strict=True))
     mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.

@@ -12,14 +12,20 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import FedsimError
-from fedsim.data.lazy import Array, ExampleError, row_numbers
-from fedsim.data.reading.conversion import GivenArrays, convert_dataset, feature_columns, resolve_columns, split_item
-from fedsim.data.reading.frames import CLIENT, ColumnNames
-from fedsim.plugins.content_hash import as_array, is_hub, is_items
+from fedsim.data.lazy import Array, ExampleError, create_row_numbers
+from fedsim.data.reading.conversion import (
+    DatasetArrays,
+    convert_dataset,
+    resolve_columns,
+    select_feature_columns,
+    split_features_and_target,
+)
+from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.plugins.content_hash import as_array, is_huggingface_dataset, is_map_style_dataset
 from fedsim.plugins.errors import InvalidPluginError, format_error
-from fedsim.plugins.loader import Source
-from fedsim.plugins.randomness import borrowed_generators, rejecting_unseeded_generators, seed_generators
-from fedsim.plugins.reference import Sources, resolve_object
+from fedsim.plugins.loader import ModuleSource
+from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators, seed_generators
+from fedsim.plugins.reference import TransferredSources, resolve_object
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +33,7 @@ _MAX_SILENT_SCAN = 1000
 """fedsim warns if it must read more than this many items of a dataset only to find their targets."""
 
 
-class HubRows:
+class HuggingFaceRows:
     """Gives the features of a Hugging Face dataset row by row. A transform set with `with_transform` is applied.
 
     Attributes
@@ -41,7 +47,7 @@ class HubRows:
         if not self.transformed:
             table = table.select_columns(list(columns.features or table.column_names)).with_format("numpy")
         first = {name: as_array(value)[None] for name, value in table[0].items()}
-        self.names = feature_columns(first, columns)
+        self.names = select_feature_columns(first, columns)
         self.image = not self.transformed and type(table.features[self.names[0]]).__name__ == "Image"
         self._table = table if self.transformed else table.select_columns(self.names)
 
@@ -70,30 +76,30 @@ class DatasetReader:
     targets: list[Array] = field(default_factory=list)
     starts: list[int] = field(default_factory=lambda: [0])
     uses_global_generators: bool = False
-    code: Mapping[str, Source] = field(default_factory=dict)
+    code: Mapping[str, ModuleSource] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker process needs the source files of the user's classes before it can unpickle the datasets.
-        code = Sources(self.code)
+        code = TransferredSources(self.code)
         for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _walk_datasets(dataset)):
-            code.update(resolve_object(kind).collect_sources() if kind is not HubRows else {})
+            code.update(resolve_object(kind).collect_sources() if kind is not HuggingFaceRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
-    def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
+    def add_dataset(self, dataset: Any, targets: Array) -> dict[str, Array]:
         """Append a dataset to the reader, and return a dict with its row numbers as `x` and its targets as `y`."""
         self.datasets.append(dataset)
         self.targets.append(targets)
         self.starts.append(self.starts[-1] + len(targets))
-        self.uses_global_generators |= not isinstance(dataset, HubRows) or dataset.transformed
-        return {"x": row_numbers(*self.starts[-2:]), "y": targets}
+        self.uses_global_generators |= not isinstance(dataset, HuggingFaceRows) or dataset.transformed
+        return {"x": create_row_numbers(*self.starts[-2:]), "y": targets}
 
     @contextmanager
-    def reading(self) -> Iterator[None]:
+    def batch_context(self) -> Iterator[None]:
         """Save the global random generators while a batch is read with user code, and restore them afterward."""
         if not self.uses_global_generators:
             yield
             return
-        with borrowed_generators(), rejecting_unseeded_generators():
+        with restoring_global_generators(), rejecting_unseeded_generators():
             yield
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
@@ -103,24 +109,24 @@ class DatasetReader:
         if self.uses_global_generators:
             seed_generators(key)
         try:
-            if isinstance(dataset, HubRows):
+            if isinstance(dataset, HuggingFaceRows):
                 return dataset[index]
-            x, y = split_item(dataset[index], index)
+            x, y = split_features_and_target(dataset[index], index)
         except (FedsimError, MemoryError):
             raise
         except InvalidPluginError as error:
             raise ExampleError(f"{self.source}: {error}") from error
         except Exception as error:
-            raise ExampleError(f"{self.describe(row)} cannot be read: {format_error(error)}") from error
+            raise ExampleError(f"{self.describe_row(row)} cannot be read: {format_error(error)}") from error
         expected = self.targets[number][index]
         if not _are_targets_equal(y, np.asarray(expected)):
             raise ExampleError(
-                f"{self.describe(row)} has the target {y!s:.60}, but {expected!s:.60} was read for it before "
+                f"{self.describe_row(row)} has the target {y!s:.60}, but {expected!s:.60} was read for it before "
                 "training; make the dataset's `targets` match its items, and do not randomize the targets"
             )
         return x
 
-    def describe(self, row: int) -> str:
+    def describe_row(self, row: int) -> str:
         """Return the dataset's name and the item's index, as a prefix for error messages."""
         number, index = self._locate(row)
         which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
@@ -133,7 +139,7 @@ class DatasetReader:
 
 def index_datasets(
     datasets: Any, columns: ColumnNames, client_column: str | None, source: str
-) -> tuple[GivenArrays, DatasetReader]:
+) -> tuple[DatasetArrays, DatasetReader]:
     """Prepare a user's datasets for lazy loading: return their targets and row numbers, and a reader of the rows.
 
     Parameters
@@ -156,19 +162,19 @@ def index_datasets(
         if isinstance(value, list | tuple):
             parts = [replace_with_row_numbers(part) for part in value]
             return parts if isinstance(value, list) else tuple(parts)
-        if not is_items(value):
+        if not is_map_style_dataset(value):
             text = f"`lazy` needs a map-style Dataset or a Hugging Face dataset, got {type(value).__name__}"
             raise InvalidPluginError(f"{text}; remove `lazy`")
         if not len(value):
             raise InvalidPluginError(f"the Dataset {type(value).__name__} is empty")
         return (
             _add_hub(reader, value, columns, client_column)
-            if is_hub(value)
+            if is_huggingface_dataset(value)
             else _add_items(reader, value, columns, client_column)
         )
 
-    arrays = convert_dataset(replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT)
-    return replace(arrays, natural=arrays.natural or columns.client is not None), reader
+    arrays = convert_dataset(replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT_ID_ARRAY)
+    return replace(arrays, has_client_ids=arrays.has_client_ids or columns.client is not None), reader
 
 
 def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_column: str | None) -> dict[str, Array]:
@@ -182,8 +188,8 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_col
     )
     if table.format["type"] != "custom":
         resolve_columns(columns, table.column_names, "a dataset")
-    rows = HubRows(table, columns)
-    if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
+    rows = HuggingFaceRows(table, columns)
+    if reader.datasets and isinstance(first := reader.datasets[0], HuggingFaceRows):
         if set(rows.names) != set(first.names):
             raise InvalidPluginError(
                 f"the datasets have different columns, {first.names} and {rows.names}; list the columns to use in "
@@ -192,8 +198,8 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_col
         rows.names = first.names
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
     read = table.with_format("numpy").select_columns(wanted)[:]
-    arrays = reader.add(rows, np.asarray(read[columns.label]))
-    return arrays if client is None else arrays | {client_column or CLIENT: np.asarray(read[client])}
+    arrays = reader.add_dataset(rows, np.asarray(read[columns.label]))
+    return arrays if client is None else arrays | {client_column or CLIENT_ID_ARRAY: np.asarray(read[client])}
 
 
 def _add_items(
@@ -206,8 +212,10 @@ def _add_items(
         if len(dataset) > _MAX_SILENT_SCAN:
             text = "%s: %s has no attribute `targets`, so fedsim reads all %d items once to find them"
             log.warning(text, reader.source, type(dataset).__name__, len(dataset))
-        targets = np.stack([split_item(dataset[index], index)[1].copy() for index in range(len(dataset))])
-    arrays = reader.add(dataset, targets)
+        targets = np.stack(
+            [split_features_and_target(dataset[index], index)[1].copy() for index in range(len(dataset))]
+        )
+    arrays = reader.add_dataset(dataset, targets)
     if client_column is not None and (clients := _find_per_item_attribute(dataset, client_column)) is not None:
         arrays[client_column] = clients
     return arrays
@@ -237,7 +245,7 @@ def _walk_datasets(dataset: Any) -> Iterator[Any]:
     yield dataset
     attributes = getattr(dataset, "__dict__", {})
     for inner in (attributes.get("dataset"), *(many if isinstance(many := attributes.get("datasets"), list) else ())):
-        if is_items(inner):
+        if is_map_style_dataset(inner):
             yield from _walk_datasets(inner)
 
 

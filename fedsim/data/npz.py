@@ -12,26 +12,26 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import (
     Array,
-    Layout,
-    channels_first,
-    channels_last,
+    ImageLayout,
     check_arrays,
     check_image_layout,
+    convert_to_channels_first,
     describe_nonfinite_value,
+    detect_channels_last,
+    find_scale_problems,
     partition_arrays,
-    scale_problems,
 )
 from fedsim.data.reading.contents import find_first_nonfinite, looks_like_pixels
-from fedsim.data.reading.headers import UNREADABLE, read_array_headers
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.headers import FILE_READ_ERRORS, read_array_headers
+from fedsim.data.reading.normalise import Normalization, normalize_data
 from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
 
 
@@ -57,16 +57,16 @@ class Npz(DatasetConfig):
     stratified by label, or by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
-    layout: Layout | None = field(default=None, metadata=LATER)
+    layout: ImageLayout | None = field(default=None, metadata=ADDED_LATER)
     """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and not isinstance(self.partition, Natural):
             yield (
@@ -75,14 +75,14 @@ class Npz(DatasetConfig):
                 "partition",
             )
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the file is missing or damaged, and for each invalid array."""
         problems = list(self._check_headers(folder))
-        yield from problems or _find_nonfinite_arrays(place_of(self.path, folder))
+        yield from problems or _find_nonfinite_arrays(resolve_path(self.path, folder))
 
     def _check_headers(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for wrong names, shapes and dtypes, without loading the arrays."""
-        path = place_of(self.path, folder)
+        path = resolve_path(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "does not exist"
             yield "path", f"{path} {kind}; expected a .npz file with the arrays x and y"
@@ -94,7 +94,7 @@ class Npz(DatasetConfig):
     def _check_arrays(self, path: Path) -> Iterator[tuple[str, str]]:
         try:
             headers = read_array_headers(path)
-        except UNREADABLE as error:
+        except FILE_READ_ERRORS as error:
             yield "path", f"{path} cannot be read: {error}"
             return
         yield from check_arrays(headers, str(path), self._client_column, headers)
@@ -102,32 +102,32 @@ class Npz(DatasetConfig):
             for name in ("x", "x_test"):
                 for text in check_image_layout(headers[name], name) if name in headers else ():
                     yield "layout", text
-        yield from scale_problems(headers, str(path)) if self.divide_by is None else ()
+        yield from find_scale_problems(headers, str(path)) if self.divide_by is None else ()
 
-    def image_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_image_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the images seem to have their channels last."""
-        path = place_of(self.path, folder)
+        path = resolve_path(self.path, folder)
         if not path.is_file() or not is_zipfile(path) or self.layout is not None:
             return
         try:
             headers = read_array_headers(path)
-        except UNREADABLE:  # `problems_in` reports it.
+        except FILE_READ_ERRORS:  # `find_problems_in` reports it.
             return
         for name in ("x", "x_test"):
-            wanted = channels_last(headers[name].shape[1:]) if name in headers else None
+            wanted = detect_channels_last(headers[name].shape[1:]) if name in headers else None
             if wanted is not None:
                 shape = f"(n, {', '.join(map(str, wanted))})"
                 advice = f"set `layout: channels_last` to convert it to {shape}"
                 yield "path", f"{path}: {name} of shape {headers[name].shape} looks like channels last; {advice}"
 
-    def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
+    def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels from 0 to 255.
 
         uint8 features are checked elsewhere. If `tokens` is true, int64 features are token ids and are not checked.
         """
         if self.divide_by is not None or self.normalise is not None or any(self._check_headers(folder)):
             return
-        path = place_of(self.path, folder)
+        path = resolve_path(self.path, folder)
         for name, header in read_array_headers(path).items():
             if name in ("x", "x_test") and not (tokens and header.dtype == np.int64) and looks_like_pixels(path, name):
                 text = f"{path}: {name} holds whole numbers from 0 to 255 ({header.dtype}), as images do: write"
@@ -145,11 +145,11 @@ class Npz(DatasetConfig):
         """Read the .npz file and partition its examples among the clients."""
         for key, message in self._check_headers(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        path = place_of(self.path, folder)
+        path = resolve_path(self.path, folder)
         column = [] if self._client_column is None else [self._client_column]
         arrays, names = _read_arrays(path, ["x", "y", "x_test", "y_test", *column])
         partitioned = partition_arrays(
-            drop_masked_labels(channels_first(arrays, self.layout)),
+            drop_masked_labels(convert_to_channels_first(arrays, self.layout)),
             str(path),
             names=names,
             clients=self.clients,
@@ -157,7 +157,7 @@ class Npz(DatasetConfig):
             test_fraction=self.test_fraction,
             divisor=self.divide_by,
             seed=seed,
-            tokens=self.normalise is None,
+            allow_token_ids=self.normalise is None,
         )
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
@@ -180,5 +180,5 @@ def _read_arrays(path: Path, wanted: list[str]) -> tuple[dict[str, Array], list[
     try:
         with np.load(path, allow_pickle=False) as file:
             return {name: file[name] for name in wanted if name in file.files}, list(file.files)
-    except UNREADABLE as error:
+    except FILE_READ_ERRORS as error:
         raise ScenarioError(f"data.path: {path} cannot be read: {error}") from error

@@ -9,10 +9,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.data import Answers, Inputs
+from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.input_fields import InputFields
-from fedsim.data.partitions.assignment import NOBODY, Ints, group_by_owner, shuffle_within_groups
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_by_client, shuffle_within_groups
+from fedsim.data.partitions.config import PoolPartition
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
 
@@ -47,7 +47,7 @@ class Partitioned:
     """
 
     x: Features
-    y: Answers
+    y: TargetArray
     order: Ints
     offsets: Ints
     num_classes: int
@@ -98,15 +98,15 @@ class Partitioned:
 
         A position beyond a client's last example gives that last example.
         """
-        return self.take(self.index_of(clients, positions))
+        return self.select_examples(self.find_example_indices(clients, positions))
 
-    def index_of(self, clients: Ints, positions: Ints) -> Ints:
+    def find_example_indices(self, clients: Ints, positions: Ints) -> Ints:
         """Convert `positions` (clients, batch) within the clients' training data to indices into `x` and `y`."""
         starts, ends = self.offsets[clients], self.offsets[clients + 1]
         index: Ints = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
         return index
 
-    def take(self, index: Ints) -> Examples:
+    def select_examples(self, index: Ints) -> Examples:
         """Return copies of the examples at the given indices into `x` and `y`, scaled and normalized."""
         x = _cast_inputs(self.x[index], self.divisor)
         return Examples(standardize(x, self.mean, self.std), self.y[index])
@@ -132,13 +132,13 @@ class Partitioned:
 
 def build_partitioned(
     x: Features,
-    y: Answers,
+    y: TargetArray,
     owners: Ints,
     clients: int,
     classes: int,
     *,
     train: Ints | None = None,
-    test: tuple[Features, Answers] | None = None,
+    test: tuple[Features, TargetArray] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
     """Build read-only client data from examples and their assignment to clients.
@@ -146,7 +146,7 @@ def build_partitioned(
     `owners` holds the client of each row in `train` (default: all rows). If `test` is None, the other rows form the
     test set.
     """
-    order, offsets = group_by_owner(owners, clients)
+    order, offsets = group_by_client(owners, clients)
     if train is not None:
         order = train[order]
     if test is None:
@@ -159,16 +159,16 @@ def build_partitioned(
     return Partitioned(x, y, order, offsets, classes, Examples(*examples), divisor)
 
 
-def partition_pool(
+def partition_examples(
     x: Features,
-    y: Answers,
-    partition: Dealing,
+    y: TargetArray,
+    partition: PoolPartition,
     clients: int,
     classes: int,
     *,
     seed: int,
     train: Ints | None = None,
-    test: tuple[Features, Answers] | None = None,
+    test: tuple[Features, TargetArray] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
     """Divide the training examples among the clients with a partition, such as IID or Dirichlet.
@@ -178,27 +178,27 @@ def partition_pool(
     """
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
-    owners = partition.owners(labels, clients, seed)
-    changed_labels = partition.relabelled(labels, owners, clients, seed)
+    owners = partition.assign_clients(labels, clients, seed)
+    changed_labels = partition.apply_label_changes(labels, owners, clients, seed)
     # Select the test set here, because training examples without a client must not become test examples.
     if test is None:
         test = _select_other_rows(x, y, rows)
     if changed_labels is not labels:
         y = y.copy()
         y[rows] = changed_labels
-    used = owners != NOBODY
+    used = owners != NO_CLIENT
     if not used.all():
         train, owners = rows[used], owners[used]
     return build_partitioned(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
 
 
-def _select_other_rows(x: Features, y: Answers, rows: Ints) -> tuple[Features, Answers]:
+def _select_other_rows(x: Features, y: TargetArray, rows: Ints) -> tuple[Features, TargetArray]:
     held_out = np.ones(len(y), bool)
     held_out[rows] = False
     return x[held_out], y[held_out]
 
 
-def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
+def hold_out_stratified(labels: Ints, fraction: float, seed: int) -> Ints:
     """Hold out a random test set stratified by label, and return the training indices in ascending order.
 
     Exactly floor(n * fraction) examples are held out. Each label's count is within one of its exact share.
@@ -227,11 +227,11 @@ def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) ->
         return data
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
     is_train = np.zeros(len(owners), bool)
-    is_train[hold_out_within(owners, fraction, seed, "test_per_client")] = True
-    return split_own_test(data, is_train)
+    is_train[hold_out_within_clients(owners, fraction, seed, "test_per_client")] = True
+    return split_client_test_sets(data, is_train)
 
 
-def split_own_test(
+def split_client_test_sets(
     data: Partitioned, is_train: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
 ) -> Partitioned:
     """Split each client's examples into a training set and a local test set, given as boolean masks.
@@ -252,7 +252,7 @@ def split_own_test(
     return replace(data, order=order, offsets=offsets, own=build_index(~is_train if held_out is None else held_out))
 
 
-def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
+def hold_out_within_clients(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
     """Hold out a `fraction` of each client's examples, rounded down. Return the sorted indices of the others."""
     # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"

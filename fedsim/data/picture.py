@@ -26,7 +26,7 @@ _MAX_BARS = 200
 Floats = npt.NDArray[np.float64]
 
 
-def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
+def plot_partition(summary: DataSummary, title: str, subtitle: str) -> bytes:
     """Plot each client's size and label distribution as a PNG. With over 200 clients, a bar averages several."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -35,7 +35,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     bars = min(len(order), _MAX_BARS)
     edges = np.linspace(0, len(order), bars + 1).round().astype(np.int64)
     shares = np.add.reduceat(summary.label_shares[order], edges[:-1]) / np.diff(edges)[:, None]
-    sizes = summary.num_examples[summary.looked_at][order]
+    sizes = summary.num_examples[summary.sampled_clients][order]
 
     figure = Figure(figsize=(10, 5.6), dpi=160, facecolor="white")
     FigureCanvasAgg(figure)
@@ -64,7 +64,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
         _style_axes(axes)
     below.set_ylabel("share of each label", color=_TEXT_COLOR)
     below.set_xlabel(_format_x_label(summary, bars), color=_TEXT_COLOR)
-    _draw_client_ids(below, summary.looked_at[order])
+    _draw_client_ids(below, summary.sampled_clients[order])
     overall.set_yticks([])
     overall.set_xticks([0.5], ["all"])
     _draw_legend(overall, summary.overall_label_shares, colors)
@@ -125,7 +125,7 @@ def _draw_client_ids(axes: Axes, clients: npt.NDArray[np.int64]) -> None:
 
 
 def _format_x_label(summary: DataSummary, bars: int) -> str:
-    shown, total = len(summary.looked_at), len(summary.num_examples)
+    shown, total = len(summary.sampled_clients), len(summary.num_examples)
     which = "clients" if shown == total else f"{shown:,} of {total:,} clients"
     text = f"{which}, ordered by main label"
     if bars == shown:

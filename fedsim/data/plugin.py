@@ -17,24 +17,24 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.config.accepted import is_accepted
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.accepted import is_stored_input
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import ExampleReader, with_reader
+from fedsim.data.lazy import ExampleReader, attach_reader
 from fedsim.data.lazy_datasets import index_datasets
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_own_test
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
-from fedsim.data.reading.arrays import Layout, channels_first, partition_arrays
-from fedsim.data.reading.conversion import ARRAYS, GivenArrays, convert_dataset
+from fedsim.data.reading.arrays import ImageLayout, convert_to_channels_first, partition_arrays
+from fedsim.data.reading.conversion import ARRAY_NAMES, DatasetArrays, convert_dataset
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
-from fedsim.data.reading.frames import CLIENT, ColumnNames
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.normalise import Normalization, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels
-from fedsim.data.seeded_rows import SeededRows
-from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
+from fedsim.data.seeded_rows import SeededClientData
+from fedsim.plugins.content_hash import is_array, is_dataframe, is_dataset
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -46,13 +46,13 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.reference import PluginRef
 
-GIVEN = ("seed", "folder", "clients", "test_fraction")
+DATASET_ARGUMENTS = ("seed", "folder", "clients", "test_fraction")
 """The arguments that fedsim can pass to a custom dataset."""
-OWN = ("num_examples", "input_shape", "num_classes", "test", "rows", "label_counts")
+CLIENT_DATA_ATTRIBUTES = ("num_examples", "input_shape", "num_classes", "test", "rows", "label_counts")
 """The attributes that a custom implementation of `ClientData` must have."""
-COLUMNS = ("label", "features", "client")
+COLUMN_KEYS = ("label", "features", "client")
 """The keys under `data` that name columns of a table."""
-OVERRIDABLE = (*COLUMNS, "layout", "lazy")
+OVERRIDABLE_KEYS = (*COLUMN_KEYS, "layout", "lazy")
 """The keys under `data` that fedsim passes on to a custom dataset, and ignores itself, if the dataset has a parameter
 of the same name."""
 
@@ -72,20 +72,20 @@ class CustomData(DatasetConfig, ABC):
     by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Features are divided by this number, such as 255 for images."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    layout: Layout | None = field(default=None, metadata=LATER)
+    layout: ImageLayout | None = field(default=None, metadata=ADDED_LATER)
     """The position of the channel axis in images. With channels_last, fedsim moves it to the front."""
-    label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The target column of a DataFrame or Hugging Face dataset. The default is `label`, `labels` or `y`."""
-    features: Annotated[tuple[str, ...], MinLen(1)] | None = field(default=None, metadata=LATER)
+    features: Annotated[tuple[str, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The feature columns of a DataFrame or Hugging Face dataset. The default is all other numeric columns."""
-    client: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    client: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of client IDs. Each distinct value is one client, in sorted order."""
-    lazy: bool = field(default=False, metadata=LATER)
+    lazy: bool = field(default=False, metadata=ADDED_LATER)
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
 
     @abstractmethod
@@ -99,7 +99,7 @@ class CustomData(DatasetConfig, ABC):
         with running_user_code(str(self.plugin_ref.text), seed):
             data = to_client_data(self, self.plugin_ref, self.call_user_code(seed, folder), seed)
             empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
-        if len(empty_clients) and not is_accepted():
+        if len(empty_clients) and not is_stored_input():
             text = f"client {empty_clients[0]} has no examples to train on; leave it out"
             raise ScenarioError(f"data.dataset: {_describe_source(self.plugin_ref)}: {text}")
         return data
@@ -114,12 +114,12 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
     """
     source = _describe_source(plugin_ref)
     if hasattr(returned, "rows") and hasattr(returned, "num_clients"):
-        lacking = [name for name in OWN if not hasattr(returned, name)]
+        lacking = [name for name in CLIENT_DATA_ATTRIBUTES if not hasattr(returned, name)]
         if lacking:
             text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
         return _make_rows_reproducible(_check_custom_client_data(config, plugin_ref, returned), plugin_ref, seed)
-    columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMNS})
+    columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMN_KEYS})
     client_column = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _get_setting(config, "lazy"):
@@ -130,8 +130,8 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
             return replace(
                 _partition_dict_inputs(config, source, returned, client_column, seed), input_fields=input_fields
             )
-        examples = convert_dataset(returned, columns, client_column or CLIENT)
-        examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
+        examples = convert_dataset(returned, columns, client_column or CLIENT_ID_ARRAY)
+        examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, _get_setting(config, "layout")))
         return normalize_data(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
         location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
@@ -148,16 +148,18 @@ def _partition_dict_inputs(
     for key in ("divide_by", "normalise", "layout"):
         if _get_setting(config, key) is not None:
             raise ScenarioError(f"data.{key}: cannot be applied to inputs that are a dict; prepare them in {source}")
-    return _partition_examples(config, source, convert_dataset(packed, ColumnNames(), client_column or CLIENT), seed)
+    return _partition_examples(
+        config, source, convert_dataset(packed, ColumnNames(), client_column or CLIENT_ID_ARRAY), seed
+    )
 
 
 def _partition_lazy_data(
-    config: CustomData, source: str, rows: GivenArrays, reader: ExampleReader, seed: int
+    config: CustomData, source: str, rows: DatasetArrays, reader: ExampleReader, seed: int
 ) -> ClientData:
     """Partition a dataset by its row numbers, and attach the reader that loads the features on demand."""
     partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
     last = _get_setting(config, "layout") == "channels_last"
-    return with_reader(
+    return attach_reader(
         partitioned, reader, seed, divisor=config.divide_by, normalise=config.normalise, channels_last=last
     )
 
@@ -166,8 +168,8 @@ def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) 
     """Wrap custom client data so that random augmentation in its `rows()` is seeded. Built-in data is unchanged."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
-    seeded = SeededRows(data, seed)
-    if not is_accepted():
+    seeded = SeededClientData(data, seed)
+    if not is_stored_input():
         seeded.check_repeatable(_describe_source(plugin_ref))
     return seeded
 
@@ -200,8 +202,8 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
         text = f"returns data for {returned.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
     for option in fields(CustomData):
-        used = option.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
-        if not used and not is_accepted() and getattr(config, option.name) != option.default:
+        used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_option_names(config))
+        if not used and not is_stored_input() and getattr(config, option.name) != option.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{option.name}: {text}")
     if config.normalise is None:
@@ -228,21 +230,21 @@ def _get_setting(config: CustomData, key: str) -> Any:
     return None if key in _get_option_names(config) else getattr(config, key)
 
 
-def _partition_examples(config: CustomData, source: str, examples: GivenArrays, seed: int) -> Partitioned:
+def _partition_examples(config: CustomData, source: str, examples: DatasetArrays, seed: int) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
     arrays, partition = (
-        dict(examples.arrays) if examples.numbers else drop_masked_labels(examples.arrays),
+        dict(examples.arrays) if examples.is_regression else drop_masked_labels(examples.arrays),
         config.partition,
     )
-    if examples.natural or (CLIENT in arrays and isinstance(partition, Iid)):
+    if examples.has_client_ids or (CLIENT_ID_ARRAY in arrays and isinstance(partition, Iid)):
         if not isinstance(partition, Iid | Natural):
             text = "remove this key, or return the examples without client IDs"
             raise ScenarioError(f"data.partition: {source} has client IDs; {text}")
-        partition = partition if isinstance(partition, Natural) else Natural(column=CLIENT)
+        partition = partition if isinstance(partition, Natural) else Natural(column=CLIENT_ID_ARRAY)
     if config.clients is None and not isinstance(partition, Natural):
         text = "is required, because the examples have no client IDs; in Python, write"
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
-    if "test" in arrays and not isinstance(partition, Natural) and not is_accepted():
+    if "test" in arrays and not isinstance(partition, Natural) and not is_stored_input():
         text = "`test` marks the clients' local test rows, but there is no `client` array with client IDs"
         raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
     test_mask = _pop_client_test_mask(config, source, arrays)
@@ -255,12 +257,12 @@ def _partition_examples(config: CustomData, source: str, examples: GivenArrays, 
         # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,
-        numbers=examples.numbers,
-        tokens=config.normalise is None,
-        texts=examples.texts,
+        is_regression=examples.is_regression,
+        allow_token_ids=config.normalise is None,
+        class_names=examples.class_names,
     )
     if test_mask is not None:
-        return split_own_test(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
+        return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
     return hold_out_per_client(pooled, config.test_per_client, seed)
 
 
@@ -279,14 +281,14 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     target = plugin_ref.target
     is_data = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not is_data:
-        options, argument_names = read_plugin_options(extension_point, plugin_ref, without=GIVEN)
+        options, argument_names = read_plugin_options(extension_point, plugin_ref, without=DATASET_ARGUMENTS)
         # `**kwargs` receives `lazy` too, as it did before the section had this key.
-        options = tuple(replace(one, loose=False) if one.name == "lazy" else one for one in options)
+        options = tuple(replace(one, is_from_kwargs=False) if one.name == "lazy" else one for one in options)
         # A Dataset is read item by item, so fedsim does not call its `load` method.
         may_have_load = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if may_have_load else None
-        if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(GIVEN), None) is None:
-            text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {', '.join(GIVEN)}"
+        if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(DATASET_ARGUMENTS), None) is None:
+            text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {', '.join(DATASET_ARGUMENTS)}"
             raise build_mismatch_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, argument_names = (), frozenset()
@@ -307,7 +309,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         if isinstance(target, type) and callable(instance):
             return instance()
         if isinstance(target, type) and hasattr(instance, "x") and not hasattr(instance, "rows"):
-            arguments = {name: getattr(instance, name, None) for name in ARRAYS}
+            arguments = {name: getattr(instance, name, None) for name in ARRAY_NAMES}
             return {k: v for k, v in arguments.items() if v is not None and (k != "test" or np.ndim(v))}
         return instance
 
@@ -315,10 +317,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         extension_point,
         plugin_ref,
         "dataset",
-        _DataWithKwargs if not is_data and takes_any_keyword(target) and "lazy" not in plugin_ref.given else CustomData,
+        _DataWithKwargs
+        if not is_data and takes_any_keyword(target) and "lazy" not in plugin_ref.option_keys
+        else CustomData,
         options=options,
         methods={"call_user_code": call_user_code},
-        yields=OVERRIDABLE,
+        replaceable_keys=OVERRIDABLE_KEYS,
     )
 
 
@@ -338,24 +342,24 @@ def _find_load_arguments(
     return None
 
 
-def holds_examples(value: Any) -> bool:
+def contains_examples(value: Any) -> bool:
     """Return whether a Python value holds examples: arrays, tables or datasets, pooled or per client."""
     if isinstance(value, list):
         return (
             bool(value)
             and all(isinstance(part, Mapping | tuple) or is_dataset(part) for part in value)
-            and (all(map(holds_examples, value)))
+            and (all(map(contains_examples, value)))
         )
     if isinstance(value, tuple):
         if len(value) in (2, 4) and all(map(is_dict_of_inputs, value[::2])):
             return True
         return len(value) in (2, 4) and (
-            all(is_array(part) or is_frame(part) for part in value)
-            or (len(value) == 2 and all(map(holds_examples, value)))
+            all(is_array(part) or is_dataframe(part) for part in value)
+            or (len(value) == 2 and all(map(contains_examples, value)))
         )
     if isinstance(value, Mapping):
         holds_arrays = {"x", "y"} <= {*value} or "input_ids" in value
-        return "dataset" not in value and (holds_arrays or ("train" in value and holds_examples(value["train"])))
+        return "dataset" not in value and (holds_arrays or ("train" in value and contains_examples(value["train"])))
     return is_dataset(value)
 
 
@@ -366,7 +370,7 @@ def get_partitioning_keys(value: Any) -> tuple[str, ...]:
     """
     return (
         ()
-        if _has_clients(value) or not holds_examples(value)
+        if _has_clients(value) or not contains_examples(value)
         else ("clients", "partition", "test_fraction", "test_per_client")
     )
 
@@ -374,7 +378,7 @@ def get_partitioning_keys(value: Any) -> tuple[str, ...]:
 def _has_clients(value: Any) -> bool:
     """Return whether examples come with client IDs. In (train, test), only the training set counts."""
     if isinstance(value, Mapping):
-        return CLIENT in value or _has_clients(value.get("train"))
+        return CLIENT_ID_ARRAY in value or _has_clients(value.get("train"))
     return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_clients, value[:1])))
 
 
@@ -382,7 +386,7 @@ EXTENSION_POINT = ExtensionPoint(
     "fedsim.datasets",
     "a dataset: examples, or a function, class or dataclass that gives them",
     build_config_class,
-    holds_examples,
+    contains_examples,
     get_partitioning_keys,
 )
 """Describes how fedsim loads a custom dataset that is named in `data.dataset`."""

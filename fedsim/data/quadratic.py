@@ -15,7 +15,7 @@ from fedsim.core import Examples
 from fedsim.data.partitions import AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 
-LARGEST = 1e19
+MAX_CENTER_COORDINATE = 1e19
 """The largest allowed coordinate of a quadratic's center. Larger values would overflow float32 when squared."""
 Positive = Annotated[float, Gt(0)]
 
@@ -107,7 +107,7 @@ class Quadratic:
         """The number of clients, which equals the number of quadratic objectives in `centers`."""
         return len(self.centers)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the options."""
         count = len(self.centers)
         if not count or not self.centers[0]:
@@ -119,8 +119,11 @@ class Quadratic:
                 yield "centers", f"center {index} has {len(center)} numbers, but center 0 has {dimension}"
             elif not all(map(math.isfinite, center)):
                 yield "centers", f"center {index} is not finite: {list(center)}"
-            elif not all(abs(number) <= LARGEST for number in center):
-                yield "centers", f"center {index} must be within +-{LARGEST:g}, or float32 overflows: {list(center)}"
+            elif not all(abs(number) <= MAX_CENTER_COORDINATE for number in center):
+                yield (
+                    "centers",
+                    f"center {index} must be within +-{MAX_CENTER_COORDINATE:g}, or float32 overflows: {list(center)}",
+                )
         if isinstance(self.curvature, tuple) and len(self.curvature) != count:
             yield "curvature", f"give one number or one for each of the {count} centers, got {len(self.curvature)}"
         if self.clients not in (None, count):

@@ -17,7 +17,12 @@ import numpy.typing as npt
 from fedsim.core import ClientData, Examples, ScenarioError, rng
 from fedsim.plugins.content_hash import as_array
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.randomness import UnseededError, generator_states, rejecting_unseeded_generators, seeded_from_key
+from fedsim.plugins.randomness import (
+    UnseededError,
+    get_generator_states,
+    rejecting_unseeded_generators,
+    seeding_global_generators,
+)
 from fedsim.plugins.reference import attach_sources
 
 Integers = npt.NDArray[np.int64]
@@ -25,19 +30,19 @@ _NUM_CHECKED_CLIENTS = 16
 """The number of clients on which fedsim tests that custom client data is reproducible."""
 
 
-class SeededRows:
+class SeededClientData:
     """Wraps custom client data so that random augmentation in its `rows()` is reproducible.
 
     All other attributes are those of the wrapped object.
     """
 
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
-        self._data, self._key = data, rng.digest(seed, f"rows.{part}")
+        self._data, self._key = data, rng.derive_key(seed, f"rows.{part}")
         # These may be properties that draw random numbers, so they are read once, while the data are loaded.
         test = getattr(data, "test", None)
         self.test = None if test is None else _as_examples(test, "test")
         own = getattr(data, "own_test", None) if part == "train" else None
-        self.own_test = None if own is None else SeededRows(own, seed, "test")
+        self.own_test = None if own is None else SeededClientData(own, seed, "test")
 
     def __getattr__(self, name: str) -> Any:
         if name == "_data" or name.startswith("__"):  # Pickle looks for attributes before the object has any.
@@ -55,7 +60,7 @@ class SeededRows:
             return examples
         x, y = _copy_examples(examples)
         for (row, column), position in np.ndenumerate(positions):
-            with seeded_from_key(self._key, 1, int(clients[row]), int(position)):
+            with seeding_global_generators(self._key, 1, int(clients[row]), int(position)):
                 example = self._call_rows(clients[row : row + 1], np.array([[position]]))
             x[row, column], y[row, column] = example.x[0, 0], example.y[0, 0]
         return Examples(x, y)
@@ -72,7 +77,7 @@ class SeededRows:
         (x, y), width = _copy_examples(examples), positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
-            with seeded_from_key(self._key, 2, round, int(clients[row]), first + step):
+            with seeding_global_generators(self._key, 2, round, int(clients[row]), first + step):
                 batch = self._call_rows(clients[row : row + 1], positions[row, step, :size][None])
             padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
             x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
@@ -83,10 +88,10 @@ class SeededRows:
 
     def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
-        with seeded_from_key(self._key, 0):
-            before = generator_states()
+        with seeding_global_generators(self._key, 0):
+            before = get_generator_states()
             examples = self._call_rows(clients, positions)
-            return examples, generator_states() != before
+            return examples, get_generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
         """Reject data whose `rows()` uses randomness that fedsim cannot seed. `source` names the data in the error.

@@ -26,37 +26,37 @@ class DataSummary:
     Attributes
     ----------
     num_examples : the number of training examples of each client.
-    looked_at : the clients whose labels were counted.
-    labels : the number of examples per counted client and label, with shape (clients, classes).
+    sampled_clients : the clients whose labels were counted.
+    label_counts : the number of examples per counted client and label, with shape (clients, classes).
     """
 
     num_examples: Ints
-    looked_at: Ints
-    labels: Ints
+    sampled_clients: Ints
+    label_counts: Ints
 
     @property
     def label_shares(self) -> Floats:
         """Each client's label distribution, with shape (clients, classes)."""
-        shares: Floats = self.labels / np.maximum(self.labels.sum(axis=1, keepdims=True), 1)
+        shares: Floats = self.label_counts / np.maximum(self.label_counts.sum(axis=1, keepdims=True), 1)
         return shares
 
     @property
     def overall_label_shares(self) -> Floats:
         """The label distribution over the examples of all counted clients, with one entry per class."""
-        overall: Floats = self.labels.sum(axis=0) / max(int(self.labels.sum()), 1)
+        overall: Floats = self.label_counts.sum(axis=0) / max(int(self.label_counts.sum()), 1)
         return overall
 
     @property
-    def labels_held(self) -> Ints:
+    def num_distinct_labels(self) -> Ints:
         """The number of different labels that each client has."""
-        counts: Ints = np.count_nonzero(self.labels, axis=1)
+        counts: Ints = np.count_nonzero(self.label_counts, axis=1)
         return counts
 
     @property
-    def entropy(self) -> Floats:
+    def label_entropy(self) -> Floats:
         """The entropy of each client's label distribution in bits: 0 for one label, log2(classes) for uniform.
 
-        >>> DataSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).entropy.tolist()
+        >>> DataSummary(np.array([4, 3]), np.arange(2), np.array([[2, 2], [3, 0]])).label_entropy.tolist()
         [1.0, 0.0]
         """
         shares = self.label_shares
@@ -65,10 +65,10 @@ class DataSummary:
         return entropy
 
     @property
-    def distance(self) -> Floats:
+    def total_variation_distance(self) -> Floats:
         """The total variation distance, from 0 to 1, between each client's label distribution and the overall one.
 
-        >>> DataSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).distance.tolist()
+        >>> DataSummary(np.array([2, 2]), np.arange(2), np.array([[2, 0], [0, 2]])).total_variation_distance.tolist()
         [0.5, 0.5]
         """
         distance: Floats = 0.5 * np.abs(self.label_shares - self.overall_label_shares).sum(axis=1)

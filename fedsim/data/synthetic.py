@@ -13,7 +13,7 @@ import numpy.typing as npt
 from annotated_types import Ge
 
 from fedsim.core import Examples
-from fedsim.core.rng import bits, digest, uniforms
+from fedsim.core.rng import derive_key, draw_bits, draw_uniforms
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, build_partitioned
 from fedsim.data.partitions.assignment import Ints
@@ -44,7 +44,7 @@ class Lognormal:
     min: Annotated[int, Ge(1)] = 50
     """The minimum number of examples per client, which is added to the log-normal draw."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the largest client could be too large for any machine."""
         if self.mean + 5 * self.sigma > 20:
             yield "mean", f"mean + 5 sigma must be at most 20 (5e8 examples), got {self.mean + 5 * self.sigma:g}"
@@ -191,7 +191,7 @@ def _draw_client_sizes(config: Synthetic, seed: int) -> Ints:
     if not isinstance(config.examples, Lognormal):
         return np.full(config.clients, config.examples, np.int64)
     z = _compute_normal_quantiles()[
-        (uniforms(digest(seed, "synthetic.size"), np.arange(config.clients)) * 2**16).astype(np.int64)
+        (draw_uniforms(derive_key(seed, "synthetic.size"), np.arange(config.clients)) * 2**16).astype(np.int64)
     ]
     return np.floor(np.exp(config.examples.mean + config.examples.sigma * z)).astype(np.int64) + config.examples.min
 
@@ -214,7 +214,7 @@ def _generate_examples(
     """Generate the synthetic examples at `positions` (clients, batch) of the given clients, block by block."""
     x = np.empty((*positions.shape, config.dimension), np.float32)
     y = np.empty(positions.shape, np.int64)
-    key = digest(seed, purpose)
+    key = derive_key(seed, purpose)
     step = max(1, _BLOCK_ROWS // max(1, positions.shape[1]))
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
@@ -231,11 +231,11 @@ def _draw_client_models(config: Synthetic, seed: int, clients: Ints) -> tuple[Fl
     """
     size = (config.dimension + 1) * config.classes
     if config.iid:
-        models = np.rint(_draw_normals(digest(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
+        models = np.rint(_draw_normals(derive_key(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
         return np.zeros((len(clients), config.dimension)), models.reshape(1, config.dimension + 1, config.classes)
-    centers = _draw_normals(digest(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
-    means = config.beta * centers[:, 1:] + _draw_normals(digest(seed, "synthetic.mean"), clients, config.dimension)
-    models = np.rint(_draw_normals(digest(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
+    centers = _draw_normals(derive_key(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
+    means = config.beta * centers[:, 1:] + _draw_normals(derive_key(seed, "synthetic.mean"), clients, config.dimension)
+    models = np.rint(_draw_normals(derive_key(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
     models += np.rint(config.alpha * centers[:, :1] / _MODEL_UNIT)
     return means, models.reshape(len(clients), config.dimension + 1, config.classes)
 
@@ -268,7 +268,7 @@ def _draw_normals(key: int, at: Any, size: int) -> Floats:
     `at` is an array of indices, or a tuple of such arrays that broadcast together.
     """
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
-    words = bits(key, *coordinates, np.arange(-(-size // 4)))
+    words = draw_bits(key, *coordinates, np.arange(-(-size // 4)))
     quarters = np.ascontiguousarray(words).view(np.uint16)  # Each 64-bit word gives four draws.
     return _compute_normal_quantiles()[quarters[..., :size]]
 

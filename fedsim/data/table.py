@@ -12,30 +12,30 @@ import numpy as np
 from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.accepted import began_in_old_release, is_accepted
-from fedsim.core.config.inputs import InputFile, InputPath, hash_input, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.accepted import began_in_old_release, is_stored_input
+from fedsim.core.config.inputs import InputFile, InputPath, hash_input, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.frames import CLIENT, ColumnNames
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.normalise import Normalization, normalize_data
 from fedsim.data.reading.table_0_2 import read_as_release_0_2
 from fedsim.data.reading.table_columns import (
-    FEW_VALUES,
+    MAX_NUMERIC_CATEGORIES,
     ColumnError,
     LabelColumn,
     LabelValue,
-    Missing,
+    MissingValuePolicy,
     ParsedTable,
     TableParser,
     has_few_values,
     is_nearly_unique,
 )
-from fedsim.data.reading.table_encoding import EncodedTable, encode
+from fedsim.data.reading.table_encoding import EncodedTable, encode_features
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_texts import attach_texts
 from fedsim.data.reading.targets import find_target_warnings
@@ -81,38 +81,38 @@ class Table(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of rows held out as the test set, stratified by class, or by client if there is a `client` column."""
 
-    divide_by: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
+    divide_by: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """Divide the features by this number, e.g. 255 for pixels."""
-    normalise: Normalise = None
+    normalise: Normalization = None
     """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
     training set. The default leaves the features unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
-    test_path: InputPath | None = field(default=None, metadata=LATER)
+    test_path: InputPath | None = field(default=None, metadata=ADDED_LATER)
     """A separate table file with the test set. If it is given, `test_fraction` is not used."""
-    missing: Missing = field(default="error", metadata=LATER)
+    missing: MissingValuePolicy = field(default="error", metadata=ADDED_LATER)
     """What to do with empty cells and `?`: stop with an error, drop the row, or impute the median or the most frequent
     category."""
-    rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=LATER)
+    rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=ADDED_LATER)
     """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class."""
-    columns: tuple[str, ...] = field(default=(), metadata=LATER)
+    columns: tuple[str, ...] = field(default=(), metadata=ADDED_LATER)
     """The names of all columns of a file without a header."""
-    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal mark of the file, `point` or `comma`. It is needed only if numbers such as 1,234 are ambiguous."""
-    delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=LATER)
+    delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=ADDED_LATER)
     """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
-    encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The text encoding, e.g. cp1251 or shift_jis, if it is not UTF-8, UTF-16 or cp1252."""
-    sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The name of the sheet to read from an Excel workbook. The default is the sheet that has the label column."""
-    text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of text for the model's tokenizer. Without `label`, a language model is trained on all its tokens."""
-    prompt: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    prompt: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of prompts for a language model. Prompt tokens do not count in the loss."""
-    response: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    response: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of responses, which a language model learns to give to the prompts."""
-    max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=LATER)
+    max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=ADDED_LATER)
     """The maximum number of tokens in a text, or in a prompt with its response. The default is the model's limit."""
 
     def __post_init__(self) -> None:
@@ -126,7 +126,7 @@ class Table(DatasetConfig):
         named = {"text": self.text, "prompt": self.prompt, "response": self.response}
         return {key: name for key, name in named.items() if name is not None}
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the options."""
         yield from self._find_text_problems()
         if self.clients is None and self.client is None:
@@ -166,33 +166,33 @@ class Table(DatasetConfig):
             if getattr(self, key) is not None:
                 yield key, f"applies to columns of features, but the input is `{keys[0]}`; remove `{key}`"
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
         try:
-            if not is_accepted():
+            if not is_stored_input():
                 self._parse_table(folder)
         except ColumnError as error:
             yield error.key, error.message
 
-    def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
+    def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels."""
-        if self.divide_by is not None or self.normalise is not None or is_accepted():
+        if self.divide_by is not None or self.normalise is not None or is_stored_input():
             return
         try:
             columns = [
                 feature.values[:1000] for feature in self._parse_table(folder).features if feature.categories is None
             ]
-        except ColumnError:  # `problems_in` reports it.
+        except ColumnError:  # `find_problems_in` reports it.
             return
         x = np.array(columns)
         if len(x) >= MIN_PIXELS and 127 < x.max() <= 255 and x.min() >= 0 and np.array_equal(x, np.floor(x)):
-            text = f"{place_of(self.path, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
+            text = f"{resolve_path(self.path, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
             yield (
                 "divide_by",
                 f"{text}: write `divide_by: 255` to train on [0, 1], or `divide_by: 1` to keep the values unchanged",
             )
 
-    def warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
+    def find_warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, warning) pairs for dropped columns and rows, and for likely mistakes in the table.
 
         The parameters are those of `load`.
@@ -206,7 +206,7 @@ class Table(DatasetConfig):
             if label.texts is None and answers is None and not _is_regression(label, answers):
                 count = len(np.unique(label.values))
                 # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
-                has_gaps = count > FEW_VALUES and np.ptp(label.values) > 2 * count
+                has_gaps = count > MAX_NUMERIC_CATEGORIES and np.ptp(label.values) > 2 * count
                 if label.has_decimals or has_gaps or is_nearly_unique(count, len(label.values)):
                     text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
@@ -215,10 +215,10 @@ class Table(DatasetConfig):
                     ("label", text) for text in find_target_warnings(self._split_rows(table, seed, folder, answers))
                 )
 
-    def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
+    def list_used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""
         table = self._parse_table(folder)
-        return tuple(feature.name for feature in table.features), dict(table.dropped)
+        return tuple(feature.name for feature in table.features), dict(table.dropped_columns)
 
     def load(self, seed: int, folder: str = ".", answers: str | None = None) -> Partitioned:
         """Read the table, hold out a test set, partition the rows among the clients, and encode the features.
@@ -246,7 +246,7 @@ class Table(DatasetConfig):
         if self.text_columns:
             columns = dict(zip(self.text_columns, table.features, strict=True))
             return attach_texts(split, columns, table.label.name, ids, self.max_length)
-        x, encodings = encode(table.features, split.order, impute=self.missing == "impute")
+        x, encodings = encode_features(table.features, split.order, impute=self.missing == "impute")
         assert split.test is not None, "`partition_arrays` always holds out a test set"
         divisor = self.divide_by or 1.0
         test = Examples(x[split.test.x[:, 0]] / np.float32(divisor), split.test.y)
@@ -263,7 +263,7 @@ class Table(DatasetConfig):
     def _parse_table(self, folder: str) -> ParsedTable:
         """Parse the table files, or return the cached result. Raise ColumnError for any problem."""
         options_by_key = {"path": self.path, "test_path": self.test_path}
-        paths = {key: place_of(path, folder) for key, path in options_by_key.items() if path is not None}
+        paths = {key: resolve_path(path, folder) for key, path in options_by_key.items() if path is not None}
         for key, path in paths.items():
             if not path.is_file():
                 kind = "is a folder" if path.is_dir() else "does not exist"
@@ -272,7 +272,7 @@ class Table(DatasetConfig):
         features = self._named_features or self.features
         options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
         hashes = [hash_input(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
-        identity = repr((paths, hashes, dialect, self.decimal, options, is_accepted()))
+        identity = repr((paths, hashes, dialect, self.decimal, options, is_stored_input()))
         table = _last_parsed.get(identity)
         if table is None:
             _last_parsed.clear()
@@ -295,9 +295,9 @@ class Table(DatasetConfig):
         if self.test_path is not None:
             arrays |= {"x_test": rows[main:], "y_test": y[main:]}
         if table.client is not None:
-            arrays[CLIENT] = table.client.values
+            arrays[CLIENT_ID_ARRAY] = table.client.values
         numbers = self.label is None or _is_regression(label, answers)
-        if self.label is None and self.client is None and getattr(self.partition, "by_label", False):
+        if self.label is None and self.client is None and getattr(self.partition, "needs_class_labels", False):
             advice = "use iid or quantity, or name a `client` column"
             raise ScenarioError(f"data.partition.kind: {self.partition.kind} needs a `label` column; {advice}")
         return self._partition_rows(arrays, seed, folder, numbers=numbers, texts=texts, divisor=1.0)
@@ -305,9 +305,9 @@ class Table(DatasetConfig):
     def _partition_rows(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
         pooled = partition_arrays(
             arrays,
-            str(place_of(self.path, folder)),
+            str(resolve_path(self.path, folder)),
             clients=self.clients,
-            partition=self.partition if self.client is None else Natural(column=CLIENT),
+            partition=self.partition if self.client is None else Natural(column=CLIENT_ID_ARRAY),
             test_fraction=self.test_fraction,
             seed=seed,
             **options,
@@ -316,7 +316,7 @@ class Table(DatasetConfig):
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
         columns = ColumnNames(self.label, self._named_features or None, self.client)
-        arrays, numbers = read_as_release_0_2(place_of(self.path, folder), columns)
+        arrays, numbers = read_as_release_0_2(resolve_path(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":
             texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
@@ -330,7 +330,7 @@ class _CallableColumnNames(tuple[str, ...]):
     table: Table
 
     def __call__(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
-        return self.table.used_columns(folder)
+        return self.table.list_used_columns(folder)
 
 
 def _is_regression(label: LabelColumn, answers: str | None) -> bool:

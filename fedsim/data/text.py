@@ -12,11 +12,11 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import began_in_old_release, is_accepted
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core.config.accepted import began_in_old_release, is_stored_input
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.windows import Ints, Windows, encode_characters
+from fedsim.data.reading.windows import Ints, WindowSplitter, encode_characters
 from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 
@@ -46,42 +46,44 @@ class Text(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction at the end of each client's text that is held out as the test set. No window crosses the split."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the options."""
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or give the separator between their parts in `client`"
-        if self.client is not None and self.holds_ids:
+        if self.client is not None and self.is_token_id_file:
             yield "client", "is only for text files; with token ids, set `clients` instead"
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the text file is missing."""
-        path = place_of(self.path, folder)
+        path = resolve_path(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "does not exist"
             yield "path", f"{path} {kind}; expected a text file, or token ids in a .npy file"
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the text, divide it among the clients, and split it into fixed-length examples."""
-        for key, message in self.problems_in(folder):
+        for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        path = place_of(self.path, folder)
-        parts, size = (self._read_token_ids if self.holds_ids else self._read_character_tokens)(path)
+        path = resolve_path(self.path, folder)
+        parts, size = (self._read_token_ids if self.is_token_id_file else self._read_character_tokens)(path)
         if self.clients not in (None, len(parts)):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {path} has {len(parts)} parts with {self.client!r} between "
                 "them; remove `clients`"
             )
-        return Windows(self.window, self.stride or self.window, self.test_fraction).cut(parts, size, str(path))
+        return WindowSplitter(self.window, self.stride or self.window, self.test_fraction).build_client_data(
+            parts, size, str(path)
+        )
 
     @property
-    def holds_ids(self) -> bool:
+    def is_token_id_file(self) -> bool:
         """Whether `path` is a .npy file of token ids instead of a text file."""
         return self.path.lower().endswith(".npy")
 
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path)
-        if self.client is not None and self.client not in text and not is_accepted():
+        if self.client is not None and self.client not in text and not is_stored_input():
             raise ScenarioError(f"data.client: {self.client!r} does not occur in {path}; line ends are read as '\\n'")
         # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
@@ -105,7 +107,7 @@ class Text(DatasetConfig):
 
     def _split_evenly(self, tokens: Ints) -> list[Ints]:
         """Split a token sequence into one contiguous part per client. The lengths differ by at most one."""
-        assert self.clients is not None, "`problems` requires it"
+        assert self.clients is not None, "`find_problems` requires it"
         ends = np.arange(1, self.clients) * len(tokens) // self.clients
         return np.split(tokens, ends)
 

@@ -20,12 +20,12 @@ from flwr.serverapp import Grid, ServerApp
 from fedsim.backends.flower.client_app import NodeApp
 from fedsim.backends.host import Host
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.run import execute
+from fedsim.engine.experiment import Experiment, build_experiment
+from fedsim.engine.run.run import execute_run
 from fedsim.scenario import Scenario, load
 
 
-def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
+def create_apps(folder: Path) -> tuple[ServerApp, ClientApp]:
     """Create the Flower ServerApp and ClientApp that run a fedsim scenario under `flwr run`.
 
     Select the run with `--run-config 'scenario="FILE" set="strategy.beta=0.3 seed=2" out="DIR"'`. A relative scenario
@@ -59,16 +59,16 @@ def _load_scenario(folder: Path, name: str, overrides: str) -> Scenario:
 
 @lru_cache(maxsize=1)
 def _load_experiment(folder: Path, name: str, overrides: str) -> Experiment:
-    return build(_load_scenario(folder, name, overrides))
+    return build_experiment(_load_scenario(folder, name, overrides))
 
 
 @lru_cache(maxsize=1)
 def _create_host(folder: Path, name: str, overrides: str) -> Host:
     experiment = _load_experiment(folder, name, overrides)
-    return Host(experiment.host_plan(), experiment.data, range(experiment.num_nodes))
+    return Host(experiment.build_host_plan(), experiment.data, range(experiment.num_nodes))
 
 
 def _run_scenario(scenario: Scenario, grid: Grid, context: Context) -> None:
-    run = execute(scenario, out=str(context.run_config.get("out", "")) or None, flower=grid)
+    run = execute_run(scenario, out=str(context.run_config.get("out", "")) or None, flower=grid)
     log(INFO, "%s: %s, %d rounds, %s", scenario.name, run.status, run.summary["rounds"], run.summary["params_sha256"])
     log(INFO, "results in %s", run.folder.absolute())

@@ -28,21 +28,21 @@ from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core import Buffers, Failure, Layout, Population, Reply, Rule, ScenarioError, World
+from fedsim.core import Buffers, EnvironmentInfo, Failure, Layout, Population, Reply, Rule, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import DELTA
-from fedsim.engine.experiment import objective_weights
+from fedsim.engine.experiment import compute_objective_weights
 from fedsim.participation.redraw import is_independent_bernoulli
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx
 
-STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 """The names of batch norm's buffers, which are averaged over the participants and bypass the aggregation rule."""
-EXAMPLES = "num-examples"
-SETTLED_S = 3.0
+NUM_EXAMPLES_KEY = "num-examples"
+CONNECTION_WAIT_S = 3.0
 """Before round 1, the server stops waiting for more Flower nodes when none has connected for this many seconds."""
-PAUSE_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
 def strategy(
@@ -55,7 +55,7 @@ def strategy(
     num_examples: Sequence[int] | None = None,
     fraction_evaluate: float = 1.0,
     **options: Any,
-) -> ServerSide:
+) -> ServerAppStrategy:
     """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules.
 
     Each round's participants are drawn from the participation process, as in a fedsim run with the same seed. Those
@@ -108,7 +108,7 @@ def strategy(
         raise ScenarioError(
             f"strategy: {rule_name} is not an aggregation rule for one server model; use one like fedavg"
         )
-    if rule.corrected_by() is not None or not rule.idle:
+    if rule.get_correction() is not None or not rule.has_no_hooks:
         raise ScenarioError(f"strategy: {rule_name} needs client-side hooks, which a ClientApp lacks; use `fedsim run`")
     if isinstance(rule, FedProx):
         text = "add the proximal term in the ClientApp and use fedavg"
@@ -123,10 +123,15 @@ def strategy(
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
         raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
-    process = scenario.participation.process(World(seed, num_clients))
-    weights, is_bernoulli = objective_weights(rule.weights, examples), is_independent_bernoulli(scenario.participation)
-    population = Population(examples, weights, process.probabilities, seed=seed, coins=is_bernoulli)
-    return ServerSide(rule, population, process.cohort, FedAvg(1.0, fraction_evaluate, 1, 1, 1))
+    process = scenario.participation.process(EnvironmentInfo(seed, num_clients))
+    weights, is_bernoulli = (
+        compute_objective_weights(rule.weights, examples),
+        is_independent_bernoulli(scenario.participation),
+    )
+    population = Population(
+        examples, weights, process.probabilities, seed=seed, has_independent_participation=is_bernoulli
+    )
+    return ServerAppStrategy(rule, population, process.cohort, FedAvg(1.0, fraction_evaluate, 1, 1, 1))
 
 
 def _build_minimal_scenario(
@@ -147,14 +152,14 @@ def _build_minimal_scenario(
     )
 
 
-class ServerSide(RuleStrategy):
+class ServerAppStrategy(RuleStrategy):
     """A Flower strategy for your own ServerApp that aggregates the clients' models with one of fedsim's rules.
 
     Create it with `fedsim.flower.strategy`.
     """
 
     def __init__(self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg) -> None:
-        super().__init__(rule, population, self._choose_connected, 1, variance=False)
+        super().__init__(rule, population, self._choose_connected, 1, measures_variance=False)
         self._sample_clients, self._evaluation = choose, evaluation
         self._client_of_node: dict[int, int] = {}
         self._connected_clients: set[int] = set()
@@ -178,9 +183,9 @@ class ServerSide(RuleStrategy):
         self._update_connected(grid, wait=self._model is None)
         if self._model is None or server_round == 1:  # `start` may be called again, with other arrays.
             self._model = _ModelLayout.from_arrays(arrays)
-            self.layout, self.buffers = self._model.layout, self._model.layout.buffers.size
-            self.begin(self._model.flatten(arrays))
-            names = (DELTA,) if self.remember else ()
+            self.layout, self.num_buffer_values = self._model.layout, self._model.layout.buffers.size
+            self.initialize_state(self._model.flatten(arrays))
+            names = (DELTA,) if self.stores_updates else ()
             size = self.layout.size
             # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
             self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
@@ -217,11 +222,11 @@ class ServerSide(RuleStrategy):
             failures = tuple(Failure(client, "raised", problem) for client, problem in sorted(problems.items()))
             trainer: Any = self._node.trainer
             trainer.deltas = deltas
-            node_replies = [self._node.train(replace(self._task, struck=failures))]
+            node_replies = [self._node.train(replace(self._task, crashed=failures))]
         self.step(server_round, node_replies)
         assert self.state is not None, "`step` sets the state"
         return model.to_record(self.state.params), aggregate_metricrecords(
-            valid_contents, EXAMPLES
+            valid_contents, NUM_EXAMPLES_KEY
         ) if valid_contents else None
 
     def configure_evaluate(
@@ -239,8 +244,8 @@ class ServerSide(RuleStrategy):
         node_ids, count = sorted(grid.get_node_ids()), self.population.num_clients
         last_change = time.monotonic()
         wait = wait and not isinstance(grid, FixedGrid)  # On fedsim's own grids, a missing node is absent on purpose.
-        while wait and len(node_ids) < count and (not node_ids or time.monotonic() - last_change < SETTLED_S):
-            time.sleep(PAUSE_S)
+        while wait and len(node_ids) < count and (not node_ids or time.monotonic() - last_change < CONNECTION_WAIT_S):
+            time.sleep(POLL_INTERVAL_S)
             current_ids = sorted(grid.get_node_ids())
             last_change = last_change if current_ids == node_ids else time.monotonic()
             node_ids = current_ids
@@ -270,7 +275,9 @@ class _ModelLayout:
     def from_arrays(cls, record: ArrayRecord) -> _ModelLayout:
         """Work out which of a model's named arrays are parameters and which are buffers, and record their shapes."""
         arrays = {name: array.numpy() for name, array in record.items()}
-        buffer_arrays = {name: values for name, values in arrays.items() if name.rpartition(".")[2] in STATISTICS}
+        buffer_arrays = {
+            name: values for name, values in arrays.items() if name.rpartition(".")[2] in BATCH_NORM_BUFFERS
+        }
         buffer_arrays |= {name: values for name, values in arrays.items() if values.dtype.kind != "f"}
         shapes = {name: values.shape for name, values in arrays.items() if name not in buffer_arrays}
         sizes = tuple(values.itemsize for values in buffer_arrays.values())
@@ -298,8 +305,8 @@ class _ModelLayout:
         for name, shape in self._shapes.items():
             if name not in records[0] or tuple(records[0][name].shape) != shape:
                 return None, f"the reply's array {name} is missing or does not have the shape {shape}"
-        if not any(EXAMPLES in record for record in content.metric_records.values()):
-            return None, f"the reply's metrics do not hold {EXAMPLES!r}"
+        if not any(NUM_EXAMPLES_KEY in record for record in content.metric_records.values()):
+            return None, f"the reply's metrics do not hold {NUM_EXAMPLES_KEY!r}"
         flat = self.flatten(records[0])
         return (
             (flat, "")
@@ -321,7 +328,7 @@ class _ModelLayout:
 class _ReceivedUpdates:
     """A stand-in for a trainer, which yields the updates that the clients have already sent."""
 
-    carries = False
+    carries_batches = False
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout

@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.tabular.cells import Dialect, find_split_candidates, matching_columns, read_cells
+from fedsim.tabular.cells import Dialect, find_matching_columns, list_parse_candidates, read_cells
 from fedsim.tabular.errors import raise_problems
-from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty, name_key
+from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
 from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
@@ -53,7 +53,7 @@ def _read_rows(path: Path) -> list[Record]:
     """Return the data rows of an edge list, without titles and header: two ids each, and a weight if there is one."""
     sheets = [
         [(line, fields) for line, cells in candidate.records() if (fields := _split_fields(cells))]
-        for candidate in find_split_candidates(path, Dialect(delimiter=ANY_DELIMITER))
+        for candidate in list_parse_candidates(path, Dialect(delimiter=ANY_DELIMITER))
     ]
     rows = max(sheets, key=lambda sheet: sum(bool(_ID.fullmatch(fields[0])) for _, fields in sheet))
     # Titles and the header have no number among their first two fields.
@@ -61,7 +61,7 @@ def _read_rows(path: Path) -> list[Record]:
     start = next(numeric, 0)
     for _, fields in rows[:SAMPLE_ROWS]:
         for ends in HEADERS:
-            if set(ends) <= set(map(name_key, fields)) and (named := _read_named_columns(path, ends)):
+            if set(ends) <= set(map(normalize_column_name, fields)) and (named := _read_named_columns(path, ends)):
                 return named
     if start:  # Below a header, text in further columns is a remark.
         return [(line, [*fields[:2], *filter(_WEIGHT.match, fields[2:])]) for line, fields in rows[start:]]
@@ -71,19 +71,19 @@ def _read_rows(path: Path) -> list[Record]:
 def _split_fields(cells: list[str]) -> list[str]:
     if is_blank(cells) or cells[0].startswith(("#", "```")):
         return []
-    fields = drop_trailing_empty([cell.strip() for cell in cells])
-    return drop_trailing_empty([*fields[:-1], fields[-1].removesuffix("{}")])
+    fields = drop_trailing_empty_cells([cell.strip() for cell in cells])
+    return drop_trailing_empty_cells([*fields[:-1], fields[-1].removesuffix("{}")])
 
 
 def _read_named_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
     """Read an edge list by its column names, such as `source` and `target`. Return [] if they are not columns."""
     cells = read_cells(path, ends)
-    source, target, weight = (matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
+    source, target, weight = (find_matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
     if not (source and target):
         return []
     rows = zip(*map(cells.get_column, source + target + weight), strict=True)
     return [
-        (int(line), drop_trailing_empty([cell.strip() for cell in row]))
+        (int(line), drop_trailing_empty_cells([cell.strip() for cell in row]))
         for line, row in zip(cells.lines, rows, strict=True)
     ]
 

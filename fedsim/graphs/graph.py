@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ScenarioError, World, rng
+from fedsim.core import EnvironmentInfo, ScenarioError, rng
 from fedsim.core.config.inputs import hash_input, iterate_input_files
 from fedsim.core.contracts import Ids
 
@@ -55,7 +55,7 @@ class Graph:
         """Return the subgraph with only the directed edges that a boolean mask selects."""
         return Graph(self.num_clients, self.receivers[mask], self.senders[mask])
 
-    def num_components(self) -> int:
+    def count_components(self) -> int:
         """Return the number of connected components, ignoring the direction of arcs."""
         import networkx as nx
 
@@ -88,36 +88,36 @@ def from_networkx(graph: nx.Graph[Any]) -> Graph:
 class Topology(ABC):
     """Base class of communication graphs for gossip. A scenario selects one with `topology: {kind: ...}`."""
 
-    changes: ClassVar[bool] = False
+    is_time_varying: ClassVar[bool] = False
     """Whether the graph changes from round to round."""
-    sparse: ClassVar[bool] = False
+    has_disconnected_rounds: ClassVar[bool] = False
     """Whether the graph of a single round may be disconnected, because only the sequence of graphs is connected."""
 
     kind: str
     """The name of this topology."""
 
     @abstractmethod
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the graph. `key` is a random seed, or the round for a topology with `has_disconnected_rounds`."""
 
-    def problems(self) -> Problems:
+    def find_problems(self) -> Problems:
         """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Yield (key, message) for options that do not fit the number of clients, and for unusable files."""
         yield from ()
 
-    def graph(self, world: World, round: int, *, allow_disconnected: bool = False) -> Graph:
+    def get_graph(self, world: EnvironmentInfo, round: int, *, allow_disconnected: bool = False) -> Graph:
         """Return the communication graph of a round. It depends only on the seed and the round.
 
         Raises
         ------
         ScenarioError : the graph is disconnected and `allow_disconnected` is false.
         """
-        number = round if self.changes else 0
+        number = round if self.is_time_varying else 0
         # Hash the input files here only if the caller has not done so.
-        input_hash = world.content or "".join(
+        input_hash = world.input_hash or "".join(
             hash_input(file).sha256 for file in iterate_input_files(self, world.folder)
         )
         return _draw_graph(self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected)
@@ -128,14 +128,14 @@ def _draw_graph(
     topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
 ) -> Graph:
     """Draw graphs until one is connected. `input_hash` makes the cache miss when an edge list file changes."""
-    world = World(seed, num_clients, folder=folder)
-    if topology.sparse:
+    world = EnvironmentInfo(seed, num_clients, folder=folder)
+    if topology.has_disconnected_rounds:
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):
         # networkx passes the seed to NumPy's legacy generator, which takes 32 bits.
-        graph = topology.draw(world, rng.digest(seed, "topology", number, attempt) & 0xFFFFFFFF)
-        if allow_disconnected or graph.num_components() <= 1:
+        graph = topology.draw(world, rng.derive_key(seed, "topology", number, attempt) & 0xFFFFFFFF)
+        if allow_disconnected or graph.count_components() <= 1:
             return graph
-    parts = graph.num_components()
+    parts = graph.count_components()
     text = f"this {topology.kind} graph is disconnected: it falls into {parts} parts; give it more edges"
     raise ScenarioError(text)

@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Le
 
-from fedsim.core import ScenarioError, World, rng
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core import EnvironmentInfo, ScenarioError, rng
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.core.config.tagged import Tagged
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed, build_undirected, from_networkx
@@ -26,7 +26,7 @@ class Ring(Topology):
 
     kind: Literal["ring"] = "ring"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the ring graph over all clients."""
         import networkx as nx
 
@@ -34,12 +34,12 @@ class Ring(Topology):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Path_(Topology):  # noqa: N801 - pathlib has the plain name
+class PathGraph(Topology):
     """A path graph: the clients form a line, and each is connected to the one before and after it."""
 
     kind: Literal["path"] = "path"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the path graph that connects the clients in the order of their ids."""
         import networkx as nx
 
@@ -52,7 +52,7 @@ class Star(Topology):
 
     kind: Literal["star"] = "star"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the star graph with client 0 at its center."""
         import networkx as nx
 
@@ -65,7 +65,7 @@ class Complete(Topology):
 
     kind: Literal["complete"] = "complete"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the complete graph over all clients."""
         everyone = np.arange(world.num_clients, dtype=np.int64)
         return build_directed(
@@ -81,12 +81,12 @@ class Torus(Topology):
     rows: Count | None = None
     """The number of rows, which must divide the number of clients. By default the grid is as square as possible."""
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that `rows` divides the number of clients."""
         if self.rows is not None and world.num_clients % self.rows:
             yield "rows", f"must divide the number of clients ({world.num_clients}), got {self.rows}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the wrap-around grid graph, with the clients numbered row by row."""
         import networkx as nx
 
@@ -101,12 +101,12 @@ class Hypercube(Topology):
 
     kind: Literal["hypercube"] = "hypercube"
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that the number of clients is a power of two."""
         if world.num_clients & (world.num_clients - 1):
             yield "", f"a hypercube needs 2, 4, 8, ... clients, got {world.num_clients}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the hypercube graph over all clients."""
         import networkx as nx
 
@@ -121,14 +121,14 @@ class Regular(Topology):
     degree: Count = 8
     """The number of neighbors of each client; degree x clients must be even."""
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that a regular graph of this degree exists."""
         count = world.num_clients
         if self.degree >= count or self.degree * count % 2:
             text = f"must be less than the number of clients ({count}), and degree x clients must be even"
             yield "degree", f"{text}, got {self.degree}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw a random graph in which every client has `degree` neighbors, with the seed `key`."""
         import networkx as nx
 
@@ -136,10 +136,10 @@ class Regular(Topology):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FreshRegular(Regular):
+class TimeVaryingRegular(Regular):
     """A new random regular graph in every round."""
 
-    changes: ClassVar[bool] = True
+    is_time_varying: ClassVar[bool] = True
 
     kind: Literal["fresh_regular"] = "fresh_regular"  # type: ignore[assignment]  # Each topology has its own name.
 
@@ -152,7 +152,7 @@ class ErdosRenyi(Topology):
     probability: Probability
     """The probability of each edge."""
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw an Erdos-Renyi random graph over all clients, with the seed `key`."""
         import networkx as nx
 
@@ -169,17 +169,17 @@ class WattsStrogatz(Topology):
     rewire: Probability = 0.1
     """The probability that an edge is rewired."""
 
-    def problems(self) -> Problems:
+    def find_problems(self) -> Problems:
         """Check that `neighbours` is even."""
         if self.neighbours % 2:
             yield "neighbours", f"must be even, got {self.neighbours}"
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that there are more clients than neighbors."""
         if self.neighbours >= world.num_clients:
             yield "neighbours", f"must be less than the number of clients ({world.num_clients}), got {self.neighbours}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw a Watts-Strogatz small-world graph over all clients, with the seed `key`."""
         import networkx as nx
 
@@ -194,12 +194,12 @@ class BarabasiAlbert(Topology):
     edges: Count = 4
     """The number of edges that each new client adds."""
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that there are more clients than edges per client."""
         if self.edges >= world.num_clients:
             yield "edges", f"must be less than the number of clients ({world.num_clients}), got {self.edges}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw a Barabasi-Albert scale-free graph over all clients, with the seed `key`."""
         import networkx as nx
 
@@ -218,12 +218,12 @@ class StochasticBlock(Topology):
     between: Probability = 0.05
     """The probability of an edge between two blocks."""
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that there are at least as many clients as communities."""
         if self.blocks > world.num_clients:
             yield "blocks", f"must not exceed the number of clients ({world.num_clients}), got {self.blocks}"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw a graph from the stochastic block model, with the seed `key`."""
         import networkx as nx
 
@@ -233,7 +233,7 @@ class StochasticBlock(Topology):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Edges(Topology):
+class EdgeList(Topology):
     """An explicit list of edges, given in the scenario or in a file."""
 
     kind: Literal["edges"] = "edges"
@@ -242,12 +242,12 @@ class Edges(Topology):
     path: InputPath | None = None
     """A file with two client ids per line, separated by spaces, a comma or a semicolon; # starts a comment."""
 
-    def problems(self) -> Problems:
+    def find_problems(self) -> Problems:
         """Check that exactly one of `pairs` and `path` is given."""
         if (self.pairs is None) == (self.path is None):
             yield "", "give the edges as `pairs`, or as the `path` of a file"
 
-    def problems_in(self, world: World) -> Problems:
+    def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that every edge joins two different, existing clients."""
         try:
             pairs = self._read_pairs(world, strict=True)
@@ -259,12 +259,12 @@ class Edges(Topology):
         if (pairs[:, 0] == pairs[:, 1]).any():
             yield "pairs", "an edge must join two different clients"
 
-    def _read_pairs(self, world: World, *, strict: bool) -> npt.NDArray[np.int64]:
+    def _read_pairs(self, world: EnvironmentInfo, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:
             return np.array(self.pairs or (), np.int64).reshape(-1, 2)
-        return read_edges(place_of(self.path, world.folder), world.num_clients, strict=strict)
+        return read_edges(resolve_path(self.path, world.folder), world.num_clients, strict=strict)
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the undirected graph from the edges listed in the scenario or in its file."""
         # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
         return build_undirected(world.num_clients, self._read_pairs(world, strict=False))
@@ -277,12 +277,12 @@ class OnePeerExponential(Topology):
     With 2^k clients, the models reach exact consensus in k rounds.
     """
 
-    changes: ClassVar[bool] = True
-    sparse: ClassVar[bool] = True
+    is_time_varying: ClassVar[bool] = True
+    has_disconnected_rounds: ClassVar[bool] = True
 
     kind: Literal["one_peer_exponential"] = "one_peer_exponential"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the directed graph of round `key`, in which each client receives from exactly one peer."""
         count = world.num_clients
         hops = max(1, (count - 1).bit_length())
@@ -294,14 +294,14 @@ class OnePeerExponential(Topology):
 class RandomMatching(Topology):
     """In each round, clients are paired at random. If their number is odd, one client has no partner."""
 
-    changes: ClassVar[bool] = True
-    sparse: ClassVar[bool] = True
+    is_time_varying: ClassVar[bool] = True
+    has_disconnected_rounds: ClassVar[bool] = True
 
     kind: Literal["random_matching"] = "random_matching"
 
-    def draw(self, world: World, key: int) -> Graph:
+    def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Draw the random pairs of clients that exchange models in round `key`."""
-        order = rng.stream(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
+        order = rng.create_generator(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
         return build_undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
 
 
@@ -310,16 +310,16 @@ AnyTopology = Annotated[
     | Torus
     | Complete
     | Star
-    | Path_
+    | PathGraph
     | Hypercube
     | Regular
     | ErdosRenyi
     | WattsStrogatz
     | BarabasiAlbert
     | StochasticBlock
-    | Edges
+    | EdgeList
     | OnePeerExponential
     | RandomMatching
-    | FreshRegular,
+    | TimeVaryingRegular,
     Tagged("kind"),
 ]

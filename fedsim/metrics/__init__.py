@@ -4,7 +4,7 @@ A run emits events. Sinks (the database, the console, experiment trackers) recei
 The package is cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
 """
 
-from fedsim.metrics.config import MetricsConfig, catalogue
+from fedsim.metrics.config import MetricsConfig, discover_sink_configs
 from fedsim.metrics.events import (
     Evaluated,
     Event,
@@ -16,7 +16,7 @@ from fedsim.metrics.events import (
     new_run_id,
 )
 from fedsim.metrics.metric import FACTS, Fact, Metric, Round
-from fedsim.metrics.registry import METRICS, appearing, columns, higher_is_better, register
+from fedsim.metrics.registry import METRICS, higher_is_better, list_csv_columns, list_reported_metrics, register
 
 __all__ = [
     "FACTS",
@@ -32,10 +32,10 @@ __all__ = [
     "RoundDone",
     "RunEnded",
     "RunStarted",
-    "appearing",
-    "catalogue",
-    "columns",
+    "discover_sink_configs",
     "higher_is_better",
+    "list_csv_columns",
+    "list_reported_metrics",
     "new_run_id",
     "register",
 ]

@@ -7,19 +7,19 @@ from pathlib import Path
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.system.files import check_path
 
 
-def parse(store: str | Path, start: str = "") -> URL:
+def parse_store_address(store: str | Path, start: str = "") -> URL:
     """Convert the path or URL of a results database to an SQLAlchemy URL.
 
     Relative paths are resolved against `start`, which defaults to the working directory.
 
-    >>> parse("/tmp/runs/fedsim.db").render_as_string()
+    >>> parse_store_address("/tmp/runs/fedsim.db").render_as_string()
     'sqlite:////tmp/runs/fedsim.db'
-    >>> parse("postgresql://me@db/fedsim").drivername
+    >>> parse_store_address("postgresql://me@db/fedsim").drivername
     'postgresql+psycopg'
 
     Raises
@@ -46,7 +46,7 @@ def parse(store: str | Path, start: str = "") -> URL:
 
 
 def _resolve_file(path: str | Path, start: str) -> str:
-    return str(check_path(place_of(path, start).absolute(), "metrics.store"))
+    return str(check_path(resolve_path(path, start).absolute(), "metrics.store"))
 
 
 def get_sqlite_file(url: URL) -> Path | None:

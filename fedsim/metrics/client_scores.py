@@ -11,7 +11,7 @@ import numpy.typing as npt
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 
-KINDS = ("client", "personal", "last_seen")
+MODEL_KINDS = ("client", "personal", "last_seen")
 """The models that a client can be evaluated with: the global model, its personal model, or the one it last trained."""
 PREFIX = "per_client."
 """The common prefix of the names under which per-client scores are stored."""
@@ -29,8 +29,8 @@ class ClientScores:
     metric : the name of the task metric.
     clients : (M,) the clients' ids.
     values : for each evaluated kind of model (`client`, `personal` or `last_seen`), the metric's values (M,).
-    counted : for each kind of model, a mask (M,) of the clients that are included in its statistics.
-    absence : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client that
+    included : for each kind of model, a mask (M,) of the clients that are included in its statistics.
+    rounds_absent : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client that
         never took part.
     probabilities : (M,) the participation probabilities, or None if they are unknown or all equal.
     """
@@ -38,18 +38,20 @@ class ClientScores:
     metric: str
     clients: Ids
     values: Mapping[str, Vector]
-    counted: Mapping[str, Mask]
-    absence: Vector
+    included: Mapping[str, Mask]
+    rounds_absent: Vector
     probabilities: Vector | None
 
-    def get_counted(self, kind: str) -> Vector:
+    def get_included_values(self, kind: str) -> Vector:
         """Return each client's score for one kind of model, with NaN for the clients excluded from its statistics."""
-        return np.where(self.counted[kind], self.values[kind], np.nan)
+        return np.where(self.included[kind], self.values[kind], np.nan)
 
     def to_vectors(self) -> Vectors:
         """Return the scores as named arrays for the database. They are float32, because there may be many clients."""
-        arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_counted(kind) for kind in self.values}
-        arrays |= {ABSENCE: self.absence} | ({} if self.probabilities is None else {PROBABILITY: self.probabilities})
+        arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_included_values(kind) for kind in self.values}
+        arrays |= {ABSENCE: self.rounds_absent} | (
+            {} if self.probabilities is None else {PROBABILITY: self.probabilities}
+        )
         return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in arrays.items()}}
 
     @classmethod
@@ -58,11 +60,11 @@ class ClientScores:
         if not {CLIENTS, ABSENCE} <= vectors.keys() or len({array.shape for array in vectors.values()}) != 1:
             return None
         floats = {name: array.astype(np.float64).reshape(-1) for name, array in vectors.items()}
-        prefix = f"{PREFIX}{KINDS[0]}_"
+        prefix = f"{PREFIX}{MODEL_KINDS[0]}_"
         metric = next((name.removeprefix(prefix) for name in floats if name.startswith(prefix)), None)
         if metric is None:
             return None
-        values = {kind: floats[name] for kind in KINDS if (name := f"{PREFIX}{kind}_{metric}") in floats}
+        values = {kind: floats[name] for kind in MODEL_KINDS if (name := f"{PREFIX}{kind}_{metric}") in floats}
         counted = {kind: np.isfinite(array) for kind, array in values.items()}
         clients = vectors[CLIENTS].astype(np.int64).reshape(-1)
         return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))

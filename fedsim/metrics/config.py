@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 @cache
-def catalogue() -> dict[str, type[Any]]:
+def discover_sink_configs() -> dict[str, type[Any]]:
     """Return the config classes of the built-in sinks, which are destinations for metrics such as TensorBoard.
 
     Returns
@@ -35,10 +35,10 @@ def catalogue() -> dict[str, type[Any]]:
 
     Examples
     --------
-    >>> "tensorboard" in catalogue()
+    >>> "tensorboard" in discover_sink_configs()
     True
     """
-    return discover(sinks.__name__, sinks.__path__, "kind")
+    return discover_config_classes(sinks.__name__, sinks.__path__, "kind")
 
 
 def _build_sink_plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -72,7 +72,7 @@ EXTENSION_POINT = ExtensionPoint(
     "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)",
     _build_sink_plugin_config,
 )
-AnySink = Annotated[Any, OneOf("kind", catalogue, EXTENSION_POINT)]
+AnySink = Annotated[Any, OneOf("kind", discover_sink_configs, EXTENSION_POINT)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,13 +95,13 @@ class MetricsConfig:
     sinks: tuple[AnySink, ...] = ()
     """Additional destinations for metrics, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for an invalid database or service address, and for a token without a service."""
         if self.store is not None:
-            from fedsim.metrics.address import parse
+            from fedsim.metrics.address import parse_store_address
 
             try:
-                parse(self.store)
+                parse_store_address(self.store)
             except ScenarioError as error:
                 yield "store", str(error).removeprefix("metrics.store: ")
         if self.service is not None:
@@ -126,5 +126,5 @@ class MetricsConfig:
         opened = [sink.open(run_folder) for sink in self.sinks]
         if self.service is not None:
             token = remote.read_token(self.token_env)
-            opened.append(remote.HttpSink(self.service, run_folder / remote.SPOOL, token=token))
+            opened.append(remote.HttpSink(self.service, run_folder / remote.SERVICE_SPOOL_FILE, token=token))
         return opened

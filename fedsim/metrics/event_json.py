@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 
-KINDS: dict[str, type[Event]] = {
+EVENT_TYPES: dict[str, type[Event]] = {
     kind.__name__: kind for kind in (RunStarted, RoundDone, Evaluated, Notice, RolledBack, RunEnded)
 }
 
@@ -40,14 +40,14 @@ def to_json(event: Event) -> str:
 
 def from_json(text: str | bytes) -> Event:
     """Decode an event written by `to_json`. Raises ValueError for any other input."""
-    return from_plain(json.loads(text))
+    return event_from_dict(json.loads(text))
 
 
-def from_plain(content: Any) -> Event:
+def event_from_dict(content: Any) -> Event:
     """Build an event from a decoded JSON object, which is modified in place. Raises ValueError if it is invalid."""
-    kind = KINDS.get(str(content.pop("event", ""))) if isinstance(content, dict) else None
+    kind = EVENT_TYPES.get(str(content.pop("event", ""))) if isinstance(content, dict) else None
     if kind is None:
-        raise ValueError(f"the JSON value is not an event; its key 'event' must be one of {' | '.join(KINDS)}")
+        raise ValueError(f"the JSON value is not an event; its key 'event' must be one of {' | '.join(EVENT_TYPES)}")
     try:
         if "vectors" in content:
             content["vectors"] = {name: array_from_json(item) for name, item in content["vectors"].items()}
@@ -71,7 +71,7 @@ def to_json_types(value: Any) -> Any:
     return value if value is None or isinstance(value, bool | int | float | str) else str(value)
 
 
-def array_bytes(array: npt.NDArray[Any]) -> tuple[str, list[int], bytes]:
+def array_to_bytes(array: npt.NDArray[Any]) -> tuple[str, list[int], bytes]:
     """Return an array's dtype (little-endian), shape, and bytes in C order."""
     array = np.asarray(array)
     little = np.ascontiguousarray(array, dtype=array.dtype.newbyteorder("<"))
@@ -86,7 +86,7 @@ def array_from_bytes(dtype: str, shape: list[int], content: bytes) -> npt.NDArra
 
 def array_to_json(array: npt.NDArray[Any]) -> dict[str, Any]:
     """Encode an array as a dict with its dtype, its shape and its bytes in base64."""
-    dtype, shape, content = array_bytes(array)
+    dtype, shape, content = array_to_bytes(array)
     return {"dtype": dtype, "shape": shape, "data": base64.b64encode(content).decode("ascii")}
 
 

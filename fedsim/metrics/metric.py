@@ -15,7 +15,7 @@ from typing import Any, Literal
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
 
-Better = Literal["higher", "lower"]
+MetricDirection = Literal["higher", "lower"]
 Fact = Literal[
     "server",
     "peers",
@@ -67,7 +67,7 @@ FACTS: Mapping[Fact, str] = {
 }
 """The conditions under which a metric is reported (`Metric.when`), with their descriptions for the reference."""
 
-SPREAD: Mapping[str, str] = {
+CLIENT_STATISTICS: Mapping[str, str] = {
     "mean": "mean over clients",
     "sd": "standard deviation over clients",
     "q10": "10th percentile over clients",
@@ -76,22 +76,26 @@ SPREAD: Mapping[str, str] = {
     "worst_decile": "mean of the worst 10% of the clients",
 }
 """The statistics that summarize a per-client metric, with their descriptions."""
-SHORT: Mapping[str, str] = {
+STATISTIC_LABELS: Mapping[str, str] = {
     "sd": "standard deviation",
     "q10": "tenth percentile",
     "q50": "median",
     "q90": "ninetieth percentile",
     "worst_decile": "worst tenth",
 }
-"""Short labels for the abbreviated keys of `SPREAD`."""
-GROUPS: Mapping[str, str] = {
+"""Short labels for the abbreviated keys of `CLIENT_STATISTICS`."""
+CLIENT_GROUPS: Mapping[str, str] = {
     "seen": "have trained",
     "never_seen": "have never trained, although they are not held out",
     "held_out": "are held out of training",
 }
 """The groups of clients whose metrics are reported separately, with their descriptions."""
-GROUPS_OF_KIND: Mapping[str, tuple[str, ...]] = {"client": ("held_out",), "personal": (*GROUPS,), "last_seen": ()}
-"""The keys of `GROUPS` that are reported for each kind of model: global, personal or last trained."""
+GROUPS_BY_MODEL_KIND: Mapping[str, tuple[str, ...]] = {
+    "client": ("held_out",),
+    "personal": (*CLIENT_GROUPS,),
+    "last_seen": (),
+}
+"""The keys of `CLIENT_GROUPS` that are reported for each kind of model: global, personal or last trained."""
 
 CLUSTERS: Facts = ("clusters",)
 _BY_DECILE = "mean over the clients in decile {} of the participation probability (decile 1 takes part least often)"
@@ -154,7 +158,7 @@ class Metric:
     name: str
     unit: str
     meaning: str
-    better: Better | None = None
+    better: MetricDirection | None = None
     when: Facts = ()
     column: bool = True
     tagged: bool = False
@@ -175,7 +179,7 @@ class Metric:
                 object.__setattr__(self, name, value)
 
     @property
-    def words(self) -> str:
+    def display_name(self) -> str:
         """The metric's name as shown in the terminal, reports, the dashboard and figures."""
         if self.title:
             return self.title
@@ -183,12 +187,12 @@ class Metric:
         return f"{label.removesuffix(' s')} time (s)" if self.unit == "s" else label
 
     @property
-    def whole(self) -> bool:
+    def is_count(self) -> bool:
         """Whether the metric's values are counts, which are written without a decimal point."""
         return self.unit in _COUNT_UNITS
 
     @property
-    def adds_up(self) -> bool:
+    def is_summable(self) -> bool:
         """Whether it makes sense to sum the metric over rounds. This holds for bytes and for wall-clock times."""
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
@@ -197,7 +201,7 @@ def define_tagged_metric(
     name: str,
     unit: str,
     meaning: str,
-    better: Better | None = None,
+    better: MetricDirection | None = None,
     when: Facts = (),
     *,
     signed: bool = False,
@@ -208,22 +212,22 @@ def define_tagged_metric(
     return Metric(name, unit, meaning, better, when, column=False, tagged=True, signed=signed, most=most, title=title)
 
 
-def task_test_metric(metric: TaskMetric) -> Metric:
+def define_test_metric(metric: TaskMetric) -> Metric:
     """Define the metric `test_<name>`: a task metric, such as accuracy, measured on the test data."""
     return Metric(
         f"test_{metric.name}",
         metric.unit,
-        metric.told,
+        metric.formatted_description,
         metric.better,
         ("task",),
-        signed=metric.signed,
-        most=metric.most,
+        signed=metric.can_be_negative,
+        most=metric.largest_possible_value,
     )
 
 
 @lru_cache(maxsize=64)
 def _define_client_statistics(
-    name: str, unit: str, better: Better | None, signed: bool, most: float
+    name: str, unit: str, better: MetricDirection | None, signed: bool, most: float
 ) -> tuple[Metric, ...]:
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
         ("own", "client", "the global model", "{} of the clients"),
@@ -235,17 +239,17 @@ def _define_client_statistics(
         base_name, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
         title = title_format.format(name.replace("_", " "))
         define = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
-        for key, statistic in SPREAD.items():
-            label = title if key == "mean" and fact != "own" else f"{title}, {SHORT.get(key, key)}"
+        for key, statistic in CLIENT_STATISTICS.items():
+            label = title if key == "mean" and fact != "own" else f"{title}, {STATISTIC_LABELS.get(key, key)}"
             metric = define(f"{base_name}_{key}", meaning=f"{text}: {statistic}", title=label)
             statistics.append(replace(metric, better="lower", signed=False) if key == "sd" else metric)
         when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
         subgroups += [
             define(f"{base_name}_p{k}", meaning=f"{text}: {_BY_DECILE.format(k)}", when=when) for k in range(1, 11)
         ]
-        for key in GROUPS_OF_KIND[prefix]:
+        for key in GROUPS_BY_MODEL_KIND[prefix]:
             when = (fact, "held_out") if key == "held_out" else (fact,)
-            meaning = f"{text}: mean over the clients that {GROUPS[key]}"
+            meaning = f"{text}: mean over the clients that {CLIENT_GROUPS[key]}"
             subgroups.append(
                 define(f"{base_name}_{key}", meaning=meaning, when=when, title=f"{title}, {key.replace('_', ' ')}")
             )
@@ -257,12 +261,14 @@ def _define_client_statistics(
     return (*statistics, *subgroups)
 
 
-def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
+def define_per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Define the statistics over clients of a task metric, for the global, personal and last-trained models."""
-    return _define_client_statistics(metric.name, metric.unit, metric.better, metric.signed, metric.most)
+    return _define_client_statistics(
+        metric.name, metric.unit, metric.better, metric.can_be_negative, metric.largest_possible_value
+    )
 
 
-def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
+def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Define the metrics that report a task metric, such as accuracy, for each cluster's model."""
     name, label = metric.name, metric.name.replace("_", " ")
     client_meaning = f"{name} of each cluster's model on its clients' own examples: mean over clients"
@@ -270,7 +276,7 @@ def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
         (f"cluster_{name}", f"{name} of each cluster's model on the test set", f"test {label} of each cluster's model"),
         (f"cluster_client_{name}", client_meaning, f"{label} of each cluster's clients"),
     )
-    bounds: Any = {"signed": metric.signed, "most": metric.most}
+    bounds: Any = {"signed": metric.can_be_negative, "most": metric.largest_possible_value}
     return tuple(
         define_tagged_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
         for metric_name, text, title in variants

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 
-NOTE = ".run.json"
+RUN_INFO_FILE = ".run.json"
 """The file in a run folder that records what is being run and where it was started."""
 
 
@@ -26,13 +26,13 @@ class StartFolders(NamedTuple):
     run: str
 
     @classmethod
-    def of(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
+    def read(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
         """Return the working directory and the run folder as recorded at the run's start, or else the current ones.
 
         `home` is the final location of the run folder, if the run is being written somewhere else.
         """
         try:
-            working, run = json.loads((run_folder / NOTE).read_text(encoding="utf-8"))["began"]
+            working, run = json.loads((run_folder / RUN_INFO_FILE).read_text(encoding="utf-8"))["began"]
             return cls(str(working), str(run))
         except (OSError, ValueError, KeyError, TypeError, RecursionError):
             return cls(os.getcwd(), os.path.abspath(home or run_folder))
@@ -40,8 +40,8 @@ class StartFolders(NamedTuple):
 
 def resolve_output_path(path: str, run_folder: Path) -> Path:
     """Return the absolute form of an output `path` from a run's scenario, such as a log or checkpoint folder."""
-    start = StartFolders.of(run_folder)
-    return locate_moved_path(place_of(path, start.working), start.run, run_folder)
+    start = StartFolders.read(run_folder)
+    return locate_moved_path(resolve_path(path, start.working), start.run, run_folder)
 
 
 def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
@@ -62,22 +62,22 @@ def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = N
     `given` is the scenario's `metrics.store`. If it is None, the database is `fedsim.db` in the folder `home` or next
     to the run folder.
     """
-    from fedsim.metrics.address import get_sqlite_file, parse
+    from fedsim.metrics.address import get_sqlite_file, parse_store_address
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = get_sqlite_file(parse(given, StartFolders.of(run_folder).working))
+    file = get_sqlite_file(parse_store_address(given, StartFolders.read(run_folder).working))
     return given if file is None else str(resolve_output_path(str(file), run_folder))
 
 
-def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
+def locate_summary_store(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
-    from fedsim.metrics.address import get_sqlite_file, parse
+    from fedsim.metrics.address import get_sqlite_file, parse_store_address
 
     address = summary.get("store")
     if not isinstance(address, str) or not address:
         return None
-    file = get_sqlite_file(parse(address))
+    file = get_sqlite_file(parse_store_address(address))
     if file is None:
         return address
     current = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)

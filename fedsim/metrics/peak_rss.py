@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.system.portable import has_children, read_parent_pids, read_peak_memory
+from fedsim.system.portable import has_child_processes, read_parent_pids, read_peak_memory
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
@@ -32,7 +32,7 @@ def peak_rss_bytes(pid: int | None = None) -> int:
 def list_process_tree(root: int) -> set[int]:
     """Return the ids of a process and of its living descendants."""
     tree = {root}
-    if root == os.getpid() and not has_children():  # Scanning all processes can take longer than a short run.
+    if root == os.getpid() and not has_child_processes():  # Scanning all processes can take longer than a short run.
         return tree
     parents = read_parent_pids()
     while children := {child for child, parent in parents.items() if parent in tree} - tree:

@@ -14,13 +14,13 @@ import time
 from collections.abc import Callable, Sequence
 
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
-from fedsim.metrics.registry import check
+from fedsim.metrics.registry import check_registered
 from fedsim.metrics.sinks.base import Sink
-from fedsim.plugins.errors import place_of_error
+from fedsim.plugins.errors import locate_error
 
 log = logging.getLogger(__name__)
 
-BATCH = 2000
+MAX_BATCH_EVENTS = 2000
 """A batch is written early when it reaches this many events."""
 
 
@@ -41,7 +41,7 @@ class Recorder:
         """Queue an event for every sink without waiting. Raise AssertionError if it has an unregistered metric."""
         # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
-            check(event.values)
+            check_registered(event.values)
             self._known.update(event.values)
         for thread in self._threads:
             thread.put(event)
@@ -93,7 +93,7 @@ class _SinkThread:
 
     def put(self, event: Event) -> None:
         self._queue.put(event)
-        if self._queue.qsize() >= BATCH:
+        if self._queue.qsize() >= MAX_BATCH_EVENTS:
             self._wake_up.set()
 
     def add_barrier(self) -> threading.Event:
@@ -121,7 +121,7 @@ class _SinkThread:
             *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _EndOfQueue)),
         ]
         log.warning(
-            "%s did not finish in time; %d events were not delivered to it", self._sink.called, len(undelivered)
+            "%s did not finish in time; %d events were not delivered to it", self._sink.display_name, len(undelivered)
         )
         if undelivered:
             self._call_safely(lambda: self._sink.rescue(undelivered))
@@ -163,8 +163,8 @@ class _SinkThread:
             self._disabled = True
         except Exception as error:  # a sink must never stop a run
             self._disabled = True
-            location = place_of_error(error)  # the file and line in a custom sink
-            sink_name = f"{self._sink.called} ({location})" if location else self._sink.called
+            location = locate_error(error)  # the file and line in a custom sink
+            sink_name = f"{self._sink.display_name} ({location})" if location else self._sink.display_name
             log.warning("%s failed and is disabled for the rest of the run: %s", sink_name, error)
             log.debug("traceback of the failed sink", exc_info=error)
 

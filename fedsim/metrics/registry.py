@@ -10,9 +10,15 @@ from pkgutil import iter_modules
 
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
-from fedsim.metrics.metric import Fact, Metric, per_client_metrics, per_cluster_metrics, task_test_metric
+from fedsim.metrics.metric import (
+    Fact,
+    Metric,
+    define_per_client_metrics,
+    define_per_cluster_metrics,
+    define_test_metric,
+)
 from fedsim.plugins.suggestions import did_you_mean
-from fedsim.task.metrics import brought, find_configured_metric
+from fedsim.task.metrics import configured_metrics, find_configured_metric
 
 METRICS: dict[str, Metric] = {}
 """The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
@@ -24,7 +30,7 @@ _TASK_METRIC_NAME = re.compile(
 )
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
 
-HEADLINES = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
+MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 """The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
 
 
@@ -94,7 +100,9 @@ def get_metric_definition(name: str) -> Metric | None:
     parts = _TASK_METRIC_NAME.fullmatch(base)
     metric = None if parts is None else find_configured_metric(str(parts[parts.lastindex or 0]))
     task_metrics = (
-        () if metric is None else (task_test_metric(metric), *per_client_metrics(metric), *per_cluster_metrics(metric))
+        ()
+        if metric is None
+        else (define_test_metric(metric), *define_per_client_metrics(metric), *define_per_cluster_metrics(metric))
     )
     return next((candidate for candidate in task_metrics if candidate.name == base), None) or METRICS.get(base)
 
@@ -118,7 +126,7 @@ def check_metric_name(name: str, *others: str) -> str | None:
     """
     if get_metric_definition(name) is not None:
         return None
-    candidates = (*METRICS, *(f"test_{task_metric}" for task_metric in brought), *others)
+    candidates = (*METRICS, *(f"test_{task_metric}" for task_metric in configured_metrics), *others)
     return f"{name!r} is not a metric{did_you_mean(name, candidates)}"
 
 
@@ -177,7 +185,7 @@ def get_display_name(name: str) -> str:
     >>> get_display_name("probe_variance.fedvarp")
     'variance of the applied update, fedvarp'
     """
-    label, tag = get_metric_or_placeholder(name).words, name.partition(".")[2]
+    label, tag = get_metric_or_placeholder(name).display_name, name.partition(".")[2]
     return label if tag in ("", "this") else f"{label}, {tag}"
 
 
@@ -210,7 +218,7 @@ def check_target_range(name: str, target: float) -> str | None:
     return None
 
 
-def check(names: Iterable[str]) -> None:
+def check_registered(names: Iterable[str]) -> None:
     """Raise AssertionError if one of the names is not a registered metric."""
     for name in names:
         metric = METRICS.get(name)
@@ -218,7 +226,7 @@ def check(names: Iterable[str]) -> None:
             find_metric(name)
 
 
-def columns(names: Iterable[str]) -> tuple[str, ...]:
+def list_csv_columns(names: Iterable[str]) -> tuple[str, ...]:
     """Return the header of rounds.csv for a run that reports the given metrics.
 
     Parameters
@@ -235,7 +243,7 @@ def columns(names: Iterable[str]) -> tuple[str, ...]:
 
     Examples
     --------
-    >>> columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
+    >>> list_csv_columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
     ('round', 'cohort_size', 'test_loss')
     """
     selected = {metric.name for metric in map(find_metric, names) if metric.column} | {"round"}
@@ -247,13 +255,13 @@ def _sort_metric_names(names: Set[str]) -> tuple[str, ...]:
     return (*(name for name in METRICS if name in names), *sorted(names - METRICS.keys()))
 
 
-def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...]:
+def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str] = ()) -> tuple[str, ...]:
     """Return the names of the metrics that a run reports, except for tagged metrics (`<name>.<tag>`).
 
     Parameters
     ----------
     facts : the conditions that hold for the run, as keys of `FACTS`.
-    told : the names of further metrics that the run's strategy reports.
+    strategy_metrics : the names of further metrics that the run's strategy reports.
 
     Returns
     -------
@@ -261,13 +269,18 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
 
     Examples
     --------
-    >>> "num_late" in appearing(["server"]), "num_late" in appearing(["server", "clock"])
+    >>> "num_late" in list_reported_metrics(["server"]), "num_late" in list_reported_metrics(["server", "clock"])
     (False, True)
     """
     conditions = set(facts)
     reported = {name for name, metric in METRICS.items() if conditions.issuperset(metric.when) and not metric.tagged}
     return _sort_metric_names(
-        reported | {name for name in told if (metric := get_metric_definition(name)) is not None and not metric.tagged}
+        reported
+        | {
+            name
+            for name in strategy_metrics
+            if (metric := get_metric_definition(name)) is not None and not metric.tagged
+        }
     )
 
 
@@ -300,7 +313,7 @@ def higher_is_better(name: str) -> bool:
     return get_metric_or_placeholder(name).better == "higher"
 
 
-def collect() -> None:
+def load_builtin_metrics() -> None:
     """Rebuild the registry of metrics from the modules in `fedsim.metrics.measured`."""
     METRICS.clear()
     modules = [module.name for module in iter_modules(measured.__path__)]
@@ -309,4 +322,4 @@ def collect() -> None:
             register(metric)
 
 
-collect()
+load_builtin_metrics()

@@ -23,7 +23,7 @@ from fedsim.system.files import atomic_write, build_write_error, reporting_disk_
 @cache
 def _find_count_columns(columns: tuple[str, ...]) -> frozenset[str]:
     """Return the columns of rounds.csv that hold counts, which are written as integers."""
-    return frozenset(name for name in columns if find_metric(name).whole)
+    return frozenset(name for name in columns if find_metric(name).is_count)
 
 
 def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
@@ -57,7 +57,7 @@ class RoundsCsv:
         self._waiting: dict[int, tuple[dict[str, float], bool]] = {}
         self._file: io.FileIO | None = None
         self._size = 0
-        self.written = 0
+        self.last_written_round = 0
         """The last round whose row is in the file."""
         self.scalars = ScalarsCsv(self._path.with_name(SCALARS))
         """The writer of scalars.csv, which is truncated and synced together with this file."""
@@ -88,7 +88,7 @@ class RoundsCsv:
             # Unbuffered, so that a written row survives a crash of the process.
             self._file = open(self._path, "a+b", buffering=0)  # noqa: SIM115 - lives as long as the run
         self._size = len(text.getvalue().encode())
-        self.written = keep
+        self.last_written_round = keep
 
     def restore_if_missing(self) -> bool:
         """Write rounds.csv again if it was removed or replaced during the run, and return whether that was necessary.
@@ -117,7 +117,7 @@ class RoundsCsv:
 
     def add(self, round: int, values: Mapping[str, float], *, awaits_evaluation: bool = False) -> None:
         """Add the metrics of a finished round to rounds.csv. Rounds must be added in order."""
-        assert round == self.written + len(self._waiting) + 1, (
+        assert round == self.last_written_round + len(self._waiting) + 1, (
             f"round {round} was added out of order; rounds must be consecutive"
         )
         self._waiting[round] = (dict(values), awaits_evaluation)
@@ -149,10 +149,10 @@ class RoundsCsv:
     def _write(self) -> None:
         assert self._file is not None, "the file is closed"
         lines = []
-        while (entry := self._waiting.get(self.written + 1)) is not None and not entry[1]:
-            self.written += 1
-            del self._waiting[self.written]
-            values = entry[0] | {"round": self.written}
+        while (entry := self._waiting.get(self.last_written_round + 1)) is not None and not entry[1]:
+            self.last_written_round += 1
+            del self._waiting[self.last_written_round]
+            values = entry[0] | {"round": self.last_written_round}
             lines.append(format_row(self._columns, values))
         if lines:
             remaining = memoryview(("\n".join(lines) + "\n").encode())

@@ -21,17 +21,17 @@ from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import sync_folder
 from fedsim.system.filesystems import has_shared_locks
-from fedsim.system.portable import lock
+from fedsim.system.portable import lock_file
 
 log = logging.getLogger(__name__)
 
-SPOOL = "spool.jsonl"
+SPOOL_FILE = "spool.jsonl"
 """Name of the spool inside a run folder."""
 SPOOL_FORMAT = VersionedFormat("spool")
 HEADER_START = b'{"spool":'
 """The bytes that a spool file starts with. The format version follows them."""
 
-CHUNK = 500
+EVENTS_PER_TRANSACTION = 500
 """Events per transaction when a spool is delivered."""
 
 
@@ -130,7 +130,7 @@ class Spool:
         new = create and not self.path.exists()
         file = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
         try:
-            lock(file)
+            lock_file(file)
             # If the file was removed between opening and locking, appended events would be lost.
             if not self.path.exists() or os.fstat(file).st_ino != self.path.stat().st_ino:
                 raise BlockingIOError("another process has just delivered this spool")
@@ -157,7 +157,7 @@ class Spool:
                 if line.startswith(HEADER_START):
                     continue
                 lines.append(line)
-                if len(lines) == CHUNK:
+                if len(lines) == EVENTS_PER_TRANSACTION:
                     break
         return lines, end
 

@@ -15,9 +15,9 @@ from fedsim.metrics.events import STATUSES
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.system.files import atomic_write
 
-__all__ = ["REQUIRED", "SEAL", "altered", "peak_rss_bytes", "read_summary", "write_summary"]
+__all__ = ["CHECKSUM_KEY", "REQUIRED_KEYS", "is_summary_modified", "peak_rss_bytes", "read_summary", "write_summary"]
 
-REQUIRED = frozenset(
+REQUIRED_KEYS = frozenset(
     {
         "status",
         "rounds",
@@ -31,17 +31,17 @@ REQUIRED = frozenset(
     }
 )
 """The keys that every summary contains."""
-SEAL = "sealed"
+CHECKSUM_KEY = "sealed"
 """The key of the checksum: the SHA-256 of the rest of the summary."""
 
 
 def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Write a run's summary atomically as strict JSON, with a checksum that `altered` can verify.
+    """Write a run's summary atomically as strict JSON, with a checksum that `is_summary_modified` can verify.
 
     Parameters
     ----------
     path : the file to write, usually summary.json in the run folder.
-    summary : the content, with all keys in `REQUIRED`. Non-finite numbers are written as "nan", "inf" and "-inf".
+    summary : the content, with all keys in `REQUIRED_KEYS`. Non-finite numbers are written as "nan", "inf" and "-inf".
 
     Returns
     -------
@@ -57,12 +57,12 @@ def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any
 
         write_summary("runs/demo/summary.json", {**read_summary("runs/demo"), "note": "baseline"})
     """
-    missing = REQUIRED - summary.keys()
+    missing = REQUIRED_KEYS - summary.keys()
     assert not missing, f"the summary lacks the required keys {sorted(missing)}"
     assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status; use one of {STATUSES}"
     content = _encode_with_checksum(to_json_types(summary))
     atomic_write(path, content)
-    return {**summary, SEAL: json.loads(content)[SEAL]}
+    return {**summary, CHECKSUM_KEY: json.loads(content)[CHECKSUM_KEY]}
 
 
 def read_summary(folder: str | Path) -> dict[str, Any]:
@@ -103,7 +103,7 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
     return content
 
 
-def altered(path: Path) -> bool:
+def is_summary_modified(path: Path) -> bool:
     """Return whether a summary file changed after it was written.
 
     Parameters
@@ -126,13 +126,13 @@ def altered(path: Path) -> bool:
     """
     content = path.read_bytes()
     summary = json.loads(content)
-    return SEAL in summary and _encode_with_checksum(summary) != content
+    return CHECKSUM_KEY in summary and _encode_with_checksum(summary) != content
 
 
 def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
-    rest = {key: value for key, value in summary.items() if key != SEAL}
+    rest = {key: value for key, value in summary.items() if key != CHECKSUM_KEY}
     checksum = sha256(json.dumps(rest, allow_nan=False).encode()).hexdigest()
-    return (json.dumps({**rest, SEAL: checksum}, indent=2) + "\n").encode()
+    return (json.dumps({**rest, CHECKSUM_KEY: checksum}, indent=2) + "\n").encode()
 
 
 def _build_damaged_file_error(path: Path, problem: str) -> ScenarioError:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from functools import cache
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.models.config import Model
 
-__all__ = ["Model", "catalogue"]
+__all__ = ["Model", "get_catalog"]
 
 
 @cache
-def catalogue() -> dict[str, type[Model]]:
+def get_catalog() -> dict[str, type[Model]]:
     """Return the config class of each built-in model.
 
     Returns
@@ -23,7 +23,7 @@ def catalogue() -> dict[str, type[Model]]:
 
     Examples
     --------
-    >>> catalogue()["mlp"].__name__
+    >>> get_catalog()["mlp"].__name__
     'Mlp'
     """
-    return discover(__name__, __path__, "name")
+    return discover_config_classes(__name__, __path__, "name")

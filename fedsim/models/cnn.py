@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.models.config import Network, Width
+from fedsim.models.config import LayerWidth, NeuralNetwork
 from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cnn(Network):
+class Cnn(NeuralNetwork):
     """Convolutions with ReLU and 2x2 pooling, then dense layers; the default is FedAU's CIFAR model.
 
     Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR
@@ -25,26 +25,26 @@ class Cnn(Network):
     """
 
     name: Literal["cnn"] = "cnn"
-    channels: Annotated[tuple[Width, ...], MinLen(1)] = (32, 32)
+    channels: Annotated[tuple[LayerWidth, ...], MinLen(1)] = (32, 32)
     """The number of filters in each convolution. Each is followed by ReLU and 2x2 max pooling."""
     kernel: Annotated[int, Ge(1)] = 3
     """The height and width of the convolution kernels, which must be odd. Borders are padded, so only pooling shrinks
     the image."""
-    dense: tuple[Width, ...] = (256, 64)
+    dense: tuple[LayerWidth, ...] = (256, 64)
     """The number of units in each dense layer before the output layer."""
-    convolves: ClassVar[bool] = True
+    is_convolutional: ClassVar[bool] = True
 
     @property
-    def smallest_side(self) -> int:
+    def min_image_side(self) -> int:
         """The smallest image height and width that the model accepts. Each pooling layer halves the image."""
         return 1 << len(self.channels)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each invalid option."""
         if self.kernel % 2 == 0:
             yield "kernel", f"must be odd, got {self.kernel}"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).
 
         Borders are padded, so k poolings need images of at least 2^k on a side.
@@ -54,7 +54,7 @@ class Cnn(Network):
         from fedsim.models.modules.pooling import pool_and_relu
 
         channels, side, dense = self.channels, self.kernel, self.dense
-        image_channels, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
+        image_channels, height, width = require_image_shape(self.name, input_shape, self.min_image_side)
         features = channels[-1] * (height >> len(channels)) * (width >> len(channels))
 
         class CnnModule(nn.Module):

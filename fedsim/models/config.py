@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.core import Layout
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.contracts import Parameters
 from fedsim.models.lora import Lora, find_lora
-from fedsim.models.lora.factors import factor_suffix
-from fedsim.models.starting import Init, Weights, draw_initial_parameters
+from fedsim.models.lora.factors import get_factor_suffix
+from fedsim.models.starting import InitScheme, WeightsFile, draw_initial_parameters
 
 if TYPE_CHECKING:
     from torch import nn
 
-Width = Annotated[int, Ge(1)]
+LayerWidth = Annotated[int, Ge(1)]
 BufferMode = Literal["average", "local", "frozen"]
 
 
@@ -44,17 +44,17 @@ class Model(ABC):
     name: str
     """The name of the model."""
 
-    trained_by: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
+    training_kernel_name: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
     """The implementation of batched local training (the kernel) that suits the model: `stack` for linear layers with
     ReLU between them, `vmap` for any other module, and `quadratic` for the model `point`. With `sequential`, clients
     train one at a time, and fedsim does not try to batch them."""
-    convolves: ClassVar[bool] = False
+    is_convolutional: ClassVar[bool] = False
     """Whether the model is convolutional. It then needs images (channels, height, width) of a minimum size, and on a
     CPU it uses the training code that is optimized for convolutions."""
 
-    tokens: ClassVar[bool] = False
+    takes_token_ids: ClassVar[bool] = False
     """Whether the model's inputs are token ids. Other built-in models receive integer features as float32."""
-    brought: ClassVar[bool] = False
+    is_custom_module: ClassVar[bool] = False
     """Whether the module is treated as user code. It may then have buffers, frozen parameters and dropout, and fedsim
     runs it on a few examples to choose how to train it."""
 
@@ -64,9 +64,9 @@ class Model(ABC):
         return "average"
 
     @property
-    def keeps_values(self) -> bool:
+    def uses_module_initialization(self) -> bool:
         """Whether the weights that the module creates for itself are used. If so, it is built with a fixed seed."""
-        return self.brought
+        return self.is_custom_module
 
     @property
     def saves_frozen_tensors(self) -> bool:
@@ -74,35 +74,35 @@ class Model(ABC):
         return True
 
     @property
-    def start_file(self) -> Weights | None:
+    def initial_weights_source(self) -> WeightsFile | None:
         """The file from which the model's initial weights are loaded, or None if there is none."""
         return None
 
-    def with_files(self, folder: str) -> Model:
+    def resolve_files(self, folder: str) -> Model:
         """Return a copy of the config with its files read from `folder`, so that workers need not read them."""
         return self
 
-    def find_head(self, module: nn.Module) -> tuple[str, ...]:
+    def find_head_modules(self, module: nn.Module) -> tuple[str, ...]:
         """Return the names of the submodules, such as a classifier head, that are trained in full beside LoRA."""
         return ()
 
     @property
-    def private_patterns(self) -> tuple[str, ...]:
+    def private_tensor_patterns(self) -> tuple[str, ...]:
         """The name patterns of tensors that stay on each client, such as FedSA-LoRA's B factors.
 
         They apply whatever the scenario's `personal:` section says.
         """
         lora = find_lora(self)
-        private = None if lora is None else lora.variant.private
-        return () if private is None else (f"*{factor_suffix(private)}",)
+        private = None if lora is None else lora.method_implementation.private_factor
+        return () if private is None else (f"*{get_factor_suffix(private)}",)
 
     @property
-    def smallest_side(self) -> int:
+    def min_image_side(self) -> int:
         """The smallest image height and width that a convolutional model accepts."""
         return 1
 
     @abstractmethod
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the PyTorch module, which maps inputs (batch, *input_shape) to outputs (batch, num_outputs).
 
         Its initial weights come from `create_initial_parameters`.
@@ -113,7 +113,9 @@ class Model(ABC):
         """
 
     @abstractmethod
-    def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
+    def create_initial_parameters(
+        self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
+    ) -> Parameters | None:
         """Return the model's initial parameters as a flat vector, or None to keep the module's own initialization.
 
         Parameters
@@ -121,20 +123,20 @@ class Model(ABC):
         layout : the names and shapes of the parameters.
         seed : the run's seed.
         numbers : further keys of the random draw. In gossip with independent initialization, this is the client.
-        own : the module's own initial parameters as a flat vector, if `uses_module_initialization` is true.
+        module_values : the module's own initial parameters as a flat vector, if `uses_module_initialization` is true.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
-class Network(Model):
+class NeuralNetwork(Model):
     """The base class of neural network configs, whose option `init` says how the weights are initialized."""
 
-    init: Init | Weights = "glorot"
+    init: InitScheme | WeightsFile = "glorot"
     """How the weights are initialized. `glorot` (also called `xavier`), `kaiming` and `caffe_xavier` draw the weights
     and set the biases to zero. `torch` applies PyTorch's default for linear layers to every layer. `kaiming_hidden` is
     `kaiming`, but with `torch` for the last layer. `module` keeps the module's own seeded initialization. `{file:
     w.safetensors}` loads a file."""
-    save: Literal["all", "trainable"] = field(default="all", metadata=LATER)
+    save: Literal["all", "trainable"] = field(default="all", metadata=ADDED_LATER)
     """What the saved model (params.npz) holds: the whole `state_dict`, or only the trainable parameters and the
     aggregated buffers. A custom module that has a parameter `save` or `**kwargs` receives this key instead."""
 
@@ -144,31 +146,37 @@ class Network(Model):
         return self.save == "all" or any(option.name == "save" for option in getattr(self, "passed", ()))
 
     @property
-    def keeps_values(self) -> bool:
+    def uses_module_initialization(self) -> bool:
         """Whether the weights that the module creates for itself are used, instead of being drawn by fedsim."""
-        return self.brought or self.init == "module" or self.start_file is not None
+        return self.is_custom_module or self.init == "module" or self.initial_weights_source is not None
 
     @property
-    def start_file(self) -> Weights | None:
+    def initial_weights_source(self) -> WeightsFile | None:
         """The file from which the model's initial weights are loaded, or None if there is none."""
-        return self.init if isinstance(self.init, Weights) else None
+        return self.init if isinstance(self.init, WeightsFile) else None
 
-    def with_files(self, folder: str) -> Network:
+    def resolve_files(self, folder: str) -> NeuralNetwork:
         """Return a copy of the config that holds the content of its file of initial weights, if it has one."""
-        return self if self.start_file is None else replace(self, init=self.start_file.read(folder))
+        return (
+            self
+            if self.initial_weights_source is None
+            else replace(self, init=self.initial_weights_source.read(folder))
+        )
 
-    def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
+    def create_initial_parameters(
+        self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
+    ) -> Parameters | None:
         """Draw the initial parameters as a flat vector with the scheme `init`, or return None to keep the module's."""
-        if isinstance(self.init, Weights) or self.init == "module":
+        if isinstance(self.init, WeightsFile) or self.init == "module":
             return None
-        return draw_initial_parameters(self.init, layout, seed, *numbers, own=own)
+        return draw_initial_parameters(self.init, layout, seed, *numbers, module_values=module_values)
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnModule(Network):
+class CustomModel(NeuralNetwork):
     """A custom model: any `nn.Module`, which may have buffers, frozen parameters and dropout."""
 
-    init: Init | Weights = "module"
+    init: InitScheme | WeightsFile = "module"
     """How the weights are initialized. `module` keeps the module's own seeded initialization. `glorot`, `xavier`,
     `torch`, `kaiming`, `kaiming_hidden` and `caffe_xavier` draw all trainable parameters again. `{file: w.safetensors}`
     loads a file."""
@@ -176,10 +184,10 @@ class OwnModule(Network):
     """How to treat BatchNorm statistics and other buffers. `average` takes the mean over the participants, with the
     clients' weights in the objective. `local` keeps each client's own buffers, as in FedBN (Li et al. 2021). `frozen`
     keeps the initial values."""
-    lora: Lora | None = field(default=None, metadata=LATER)
+    lora: Lora | None = field(default=None, metadata=ADDED_LATER)
     """Freeze the module and train low-rank adapters on its linear layers. A module that has a parameter `lora` or
     `**kwargs` receives this key instead."""
-    brought: ClassVar[bool] = True
+    is_custom_module: ClassVar[bool] = True
 
     @property
     def buffer_mode(self) -> BufferMode:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from fedsim.models.config import Width
+from fedsim.models.config import LayerWidth
 from fedsim.models.sequences import SequenceModel
 
 if TYPE_CHECKING:
@@ -22,17 +22,17 @@ class EmbeddingGru(SequenceModel):
     """
 
     name: Literal["embedding-gru"] = "embedding-gru"
-    embedding: Width = 16
+    embedding: LayerWidth = 16
     """The dimension of the token embedding."""
-    hidden: Width = 64
+    hidden: LayerWidth = 64
     """The number of units in the recurrent layer."""
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps token ids (batch, length) to logits for every token, or for the last one."""
         import torch
         from torch import nn
 
-        self.length(input_shape)
+        self.require_sequence_length(input_shape)
         vocabulary, width, hidden, outputs = self.vocabulary or num_outputs, self.embedding, self.hidden, self.outputs
 
         class GruModule(nn.Module):

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import MinLen
 
-from fedsim.core.config.inputs import DOWNLOADED, TREE, place_of
-from fedsim.models.config import OwnModule
+from fedsim.core.config.inputs import DOWNLOAD_PREFIX, FOLDER_SUFFIX, resolve_path
+from fedsim.models.config import CustomModel
 from fedsim.models.lora import Lora
-from fedsim.models.pretrained.files import Snapshot, check_model_folder, find_snapshot, is_folder_path
+from fedsim.models.pretrained.files import ModelFiles, check_model_folder, find_model_files, is_folder_path
 
 if TYPE_CHECKING:
     from torch import nn
 
 
 @dataclass(frozen=True, kw_only=True)
-class HuggingFace(OwnModule):
+class HuggingFace(CustomModel):
     """A pretrained model of the transformers library, with its own tokenizer or image processor.
 
     It needs the extra `huggingface`. The content of the model's files is part of the scenario hash. See
@@ -48,11 +48,11 @@ class HuggingFace(OwnModule):
     save: Literal["trainable", "all"] = "trainable"
     """What the saved model (params.npz) holds: only the trainable tensors, or the whole `state_dict` with the frozen
     pretrained weights."""
-    snapshot: Snapshot | None = field(default=None, repr=False, metadata={"internal": True})
+    snapshot: ModelFiles | None = field(default=None, repr=False, metadata={"internal": True})
 
-    trained_by: ClassVar[Literal["sequential"]] = "sequential"
+    training_kernel_name: ClassVar[Literal["sequential"]] = "sequential"
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs if transformers is missing, or options conflict."""
         if find_spec("transformers") is None:
             yield "name", "huggingface needs the package transformers; run pip install 'fedsim-lab[huggingface]'"
@@ -64,10 +64,10 @@ class HuggingFace(OwnModule):
                 f"cannot be {self.dtype}, because pretrained layers are trained and must be float32; remove `dtype`",
             )
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if `path` is a local folder that holds no model."""
         if is_folder_path(self.path, folder):
-            yield from (("path", problem) for problem in check_model_folder(place_of(self.path, folder)))
+            yield from (("path", problem) for problem in check_model_folder(resolve_path(self.path, folder)))
             if self.revision is not None:
                 yield "revision", f"applies only to a model on the hub, but {self.path} is a folder; remove it"
 
@@ -80,12 +80,12 @@ class HuggingFace(OwnModule):
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the model's files, so that the scenario hash covers their content. A hub model is downloaded first."""
-        snapshot = self.locate(folder)
+        snapshot = self.locate_files(folder)
         if snapshot.commit is None:
-            return {"path": {f"model{TREE}": snapshot.folder}}
-        return {"path": {f"{DOWNLOADED}{name}": snapshot.folder / name for name in snapshot.files}}
+            return {"path": {f"model{FOLDER_SUFFIX}": snapshot.folder}}
+        return {"path": {f"{DOWNLOAD_PREFIX}{name}": snapshot.folder / name for name in snapshot.files}}
 
-    def locate(self, folder: str = ".") -> Snapshot:
+    def locate_files(self, folder: str = ".") -> ModelFiles:
         """Return where the model's files are on this machine, after downloading them if necessary.
 
         Raises
@@ -97,21 +97,21 @@ class HuggingFace(OwnModule):
             return known
         # A worker on another machine downloads the commit that the main process found.
         revision = self.revision if known is None else known.commit
-        return find_snapshot(self.path, folder, revision, with_code=self.trust_remote_code)
+        return find_model_files(self.path, folder, revision, with_code=self.trust_remote_code)
 
-    def with_files(self, folder: str) -> HuggingFace:
+    def resolve_files(self, folder: str) -> HuggingFace:
         """Return a copy of the config with the location of the model's files, so that all workers load the same."""
-        return replace(self, init=super().with_files(folder).init, snapshot=self.locate(folder))
+        return replace(self, init=super().resolve_files(folder).init, snapshot=self.locate_files(folder))
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Load the pretrained model, which maps token ids or images to logits per example or per token."""
         from fedsim.models.pretrained.loading import load_model
 
         return load_model(self, num_outputs)
 
-    def find_head(self, module: nn.Module) -> tuple[str, ...]:
+    def find_head_modules(self, module: nn.Module) -> tuple[str, ...]:
         """Return the names of the task head's layers, which are not part of the pretrained base model."""
-        from fedsim.models.pretrained.loading import HEAD
+        from fedsim.models.pretrained.loading import HEAD_NAMES_ATTRIBUTE
 
-        names: tuple[str, ...] = getattr(module, HEAD)
+        names: tuple[str, ...] = getattr(module, HEAD_NAMES_ATTRIBUTE)
         return names

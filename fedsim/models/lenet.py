@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core.config.plain import LATER
-from fedsim.models.config import Network
+from fedsim.core.config.plain import ADDED_LATER
+from fedsim.models.config import NeuralNetwork
 from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LeNet(Network):
+class LeNet(NeuralNetwork):
     """LeNet-5 with ReLU and max pooling (LeCun et al. 1998), for images of at least 12x12.
 
     LeCun, Bottou, Bengio and Haffner, "Gradient-based learning applied to document recognition", 1998, fig. 2:
@@ -23,23 +23,23 @@ class LeNet(Network):
     """
 
     name: Literal["lenet"] = "lenet"
-    padded: bool = field(default=True, metadata=LATER)
+    padded: bool = field(default=True, metadata=ADDED_LATER)
     """Whether the first convolution is padded. Without padding, as in NIID-Bench, 28x28 images give 256 features and
     the smallest image is 16x16."""
-    convolves: ClassVar[bool] = True
+    is_convolutional: ClassVar[bool] = True
 
     @property
-    def smallest_side(self) -> int:
+    def min_image_side(self) -> int:
         """The smallest image height and width that is large enough for two 5x5 convolutions and two poolings."""
         return 12 if self.padded else 16
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes)."""
         from torch import nn
 
         from fedsim.models.modules.pooling import pool_and_relu
 
-        channels, height, width = require_image_shape(self.name, input_shape, self.smallest_side)
+        channels, height, width = require_image_shape(self.name, input_shape, self.min_image_side)
         padding = 2 if self.padded else 0
         # With padding, a side of 28 becomes 14, 10 and then 5.
         rows, columns = (((side + 2 * padding - 4) // 2 - 4) // 2 for side in (height, width))

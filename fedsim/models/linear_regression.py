@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.models.config import Network
+from fedsim.models.config import NeuralNetwork
 from fedsim.models.mlp import build_mlp
 
 if TYPE_CHECKING:
@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LinearRegression(Network):
+class LinearRegression(NeuralNetwork):
     """Linear regression on the flattened example, with one output for each component of the target."""
 
     name: Literal["linear-regression"] = "linear-regression"
-    trained_by: ClassVar[Literal["stack"]] = "stack"
+    training_kernel_name: ClassVar[Literal["stack"]] = "stack"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build a single linear layer, which maps flattened examples to predictions (batch, outputs)."""
         return build_mlp(input_shape, [], num_outputs)

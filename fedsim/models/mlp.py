@@ -8,22 +8,22 @@ from itertools import pairwise
 from math import prod
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.models.config import Network, Width
+from fedsim.models.config import LayerWidth, NeuralNetwork
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mlp(Network):
+class Mlp(NeuralNetwork):
     """A multilayer perceptron: fully connected layers with ReLU between them, applied to the flattened example."""
 
     name: Literal["mlp"] = "mlp"
-    hidden: tuple[Width, ...] = (64,)
+    hidden: tuple[LayerWidth, ...] = (64,)
     """The number of units in each hidden layer, from first to last."""
-    trained_by: ClassVar[Literal["stack"]] = "stack"
+    training_kernel_name: ClassVar[Literal["stack"]] = "stack"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the multilayer perceptron, which maps a batch of examples to logits (batch, classes)."""
         return build_mlp(input_shape, self.hidden, num_outputs)
 

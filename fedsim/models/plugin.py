@@ -10,7 +10,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.models.config import OwnModule
+from fedsim.models.config import CustomModel
 from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
@@ -25,15 +25,15 @@ from fedsim.plugins.reference import PluginRef
 if TYPE_CHECKING:
     from torch import nn
 
-SHAPES = ("input_shape", "num_classes", "num_outputs")
+SHAPE_ARGUMENTS = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
-YIELDED = ("lora", "save")
+OVERRIDABLE_KEYS = ("lora", "save")
 """The keys under `model` that are passed to a custom module, instead of being used by fedsim, if the module's signature
 accepts them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _ModelWithKwargs(OwnModule):
+class _ModelWithKwargs(CustomModel):
     """The config of a custom model that takes `**kwargs`, and so receives the keys `lora` and `save` itself.
 
     fedsim's defaults for these keys must not be saved, because the module would receive them on resume.
@@ -49,7 +49,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         raise build_mismatch_error(extension_point, plugin_ref)
     is_instance = _is_module(plugin_ref.target)
     options, argument_names = (
-        ((), frozenset[str]()) if is_instance else read_plugin_options(extension_point, plugin_ref, without=SHAPES)
+        ((), frozenset[str]())
+        if is_instance
+        else read_plugin_options(extension_point, plugin_ref, without=SHAPE_ARGUMENTS)
     )
 
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
@@ -75,10 +77,18 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return built
 
     # A module with `**kwargs` received these keys before fedsim had them, and still does.
-    options = tuple(replace(option, loose=False) if option.name in YIELDED else option for option in options)
-    base = _ModelWithKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else OwnModule
+    options = tuple(
+        replace(option, is_from_kwargs=False) if option.name in OVERRIDABLE_KEYS else option for option in options
+    )
+    base = _ModelWithKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else CustomModel
     return build_plugin_config(
-        extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED
+        extension_point,
+        plugin_ref,
+        "name",
+        base,
+        options=options,
+        methods={"module": module},
+        replaceable_keys=OVERRIDABLE_KEYS,
     )
 
 

@@ -26,33 +26,33 @@ class Point(Model):
     init: Annotated[tuple[float, ...] | tuple[tuple[float, ...], ...], MinLen(1)]
     """The initial vector, as a list of numbers. For gossip (decentralized training), it may be one such list per
     client."""
-    trained_by: ClassVar[Literal["quadratic"]] = "quadratic"
+    training_kernel_name: ClassVar[Literal["quadratic"]] = "quadratic"
 
     @property
-    def starts(self) -> tuple[tuple[float, ...], ...]:
+    def initial_points(self) -> tuple[tuple[float, ...], ...]:
         """The initial vectors in `init`: a single one, or one per client in gossip training."""
         rows = tuple(tuple(entry) for entry in self.init if not isinstance(entry, int | float))
         return rows or (tuple(entry for entry in self.init if isinstance(entry, int | float)),)
 
     @property
-    def per_node(self) -> bool:
+    def has_per_node_init(self) -> bool:
         """Whether `init` gives a separate initial vector to each client, which only gossip training allows."""
         return not isinstance(self.init[0], int | float)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for initial vectors that differ in length or are not finite."""
-        lengths = sorted({len(start) for start in self.starts})
+        lengths = sorted({len(start) for start in self.initial_points})
         if lengths[0] == 0 or len(lengths) > 1:
             yield "init", f"every starting point needs the same number of coordinates, at least one; got {lengths}"
-        if not all(isfinite(number) for start in self.starts for number in start):
+        if not all(isfinite(number) for start in self.initial_points for number in start):
             yield "init", "must be finite numbers"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build a module with one vector parameter, which returns its squared distance to each center in a batch."""
         import torch
         from torch import nn
 
-        size = len(self.starts[0])
+        size = len(self.initial_points[0])
         if input_shape != (size,):
             raise ScenarioError(
                 f"model.init: the point has {size} coordinates, but the data has shape {input_shape}; "
@@ -69,15 +69,17 @@ class Point(Model):
 
         return PointModule()
 
-    def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters:
+    def create_initial_parameters(
+        self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
+    ) -> Parameters:
         """Return the initial vector from `init`. If each gossip client has its own, `numbers[0]` selects the client.
 
         Raises
         ------
         ScenarioError : `init` lists one point per node, but the run is not gossip or has more nodes than points.
         """
-        starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.starts]
-        if not self.per_node:
+        starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.initial_points]
+        if not self.has_per_node_init:
             return starts[0]
         if not numbers:
             raise ScenarioError(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge
 
-from fedsim.models.config import Network
+from fedsim.models.config import NeuralNetwork
 from fedsim.models.images import require_image_shape
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ResNet18(Network):
+class ResNet18(NeuralNetwork):
     """ResNet-18 for small images, with GroupNorm instead of BatchNorm (He et al. 2016; Hsieh et al. 2020).
 
     He et al., "Deep residual learning for image recognition", CVPR 2016. Hsieh et al., "The non-IID data quagmire of
@@ -28,14 +28,14 @@ class ResNet18(Network):
     name: Literal["resnet18-gn"] = "resnet18-gn"
     groups: Annotated[int, Ge(1)] = 32
     """The number of groups in each normalization layer; must divide 64."""
-    convolves: ClassVar[bool] = True
+    is_convolutional: ClassVar[bool] = True
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each invalid option."""
         if 64 % self.groups:
             yield "groups", f"must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).
 
         As is usual for CIFAR, a 3x3 convolution without pooling comes before the four residual stages.
@@ -43,7 +43,7 @@ class ResNet18(Network):
         from torch import nn
 
         groups = self.groups
-        channels, _, _ = require_image_shape(self.name, input_shape, self.smallest_side)
+        channels, _, _ = require_image_shape(self.name, input_shape, self.min_image_side)
 
         class Block(nn.Module):
             # Two 3x3 convolutions and a shortcut. The stride divides the height and the width.

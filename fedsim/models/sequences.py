@@ -6,21 +6,21 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.core import ScenarioError
-from fedsim.models.config import Network, Width
+from fedsim.models.config import LayerWidth, NeuralNetwork
 
 
 @dataclass(frozen=True, kw_only=True)
-class SequenceModel(Network):
+class SequenceModel(NeuralNetwork):
     """A model whose inputs are sequences of token ids."""
 
-    tokens: ClassVar[bool] = True
-    vocabulary: Width | None = None
+    takes_token_ids: ClassVar[bool] = True
+    vocabulary: LayerWidth | None = None
     """The vocabulary size. The default is the number of outputs, which suits next-token prediction."""
     outputs: Literal["all", "last"] = "all"
     """Which positions have an output. `all` gives one for every token, for next-token prediction. `last` gives one for
     the whole sequence, for classification."""
 
-    def length(self, input_shape: tuple[int, ...]) -> int:
+    def require_sequence_length(self, input_shape: tuple[int, ...]) -> int:
         """Check that each example is a sequence of token ids, and return the sequence length.
 
         Raises

@@ -13,15 +13,15 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Layout, ScenarioError, rng
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.core.contracts import Parameters
 
-Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
+InitScheme = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
 """The names of the weight initialization schemes. `module` keeps the module's own seeded initialization."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weights:
+class WeightsFile:
     """A safetensors file from which a model's initial weights are loaded."""
 
     file: InputPath
@@ -29,16 +29,16 @@ class Weights:
     which DataParallel and torch.compile add."""
     content: bytes | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
-    def read(self, folder: str) -> Weights:
+    def read(self, folder: str) -> WeightsFile:
         """Read the weights file, and return a copy of this config with its content, which is sent to the workers."""
         try:
-            return replace(self, content=place_of(self.file, folder).read_bytes())
+            return replace(self, content=resolve_path(self.file, folder).read_bytes())
         except OSError as error:
             raise ScenarioError(f"model.init.file: {self.file} cannot be read: {error.strerror}") from error
 
 
 def draw_initial_parameters(
-    law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None
+    scheme: InitScheme, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
 ) -> Parameters:
     """Draw a model's initial parameters from the seed with an initialization scheme, and return a flat vector.
 
@@ -58,12 +58,12 @@ def draw_initial_parameters(
     fewer than two axes that is not a bias, such as the scale of a normalization layer, keeps the module's value if that
     is given, and is set to 1 otherwise.
     """
-    stream = rng.stream(seed, "model", *numbers)
+    stream = rng.create_generator(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
-    flat = np.ones(layout.size, np.float32) if own is None else own.copy()
+    flat = np.ones(layout.size, np.float32) if module_values is None else module_values.copy()
     matrices = [name for name, shape in shapes.items() if len(shape) > 1]
-    hidden, last = ("kaiming", "torch") if law == "kaiming_hidden" else (law, law)
-    for name, view in layout.views(flat).items():
+    hidden, last = ("kaiming", "torch") if scheme == "kaiming_hidden" else (scheme, scheme)
+    for name, view in layout.split_into_views(flat).items():
         layer, dot, role = name.rpartition(".")
         matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # A bias uses its weight's scheme and fans.
         layer_scheme, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)

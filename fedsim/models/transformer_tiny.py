@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from fedsim.models.config import Width
+from fedsim.models.config import LayerWidth
 from fedsim.models.sequences import SequenceModel
 
 if TYPE_CHECKING:
@@ -23,25 +23,25 @@ class TransformerTiny(SequenceModel):
     """
 
     name: Literal["transformer-tiny"] = "transformer-tiny"
-    width: Width = 64
+    width: LayerWidth = 64
     """The dimension of the token embedding and of the hidden states."""
-    layers: Width = 2
+    layers: LayerWidth = 2
     """The number of transformer blocks. Each has an attention layer and two dense layers."""
-    heads: Width = 4
+    heads: LayerWidth = 4
     """The number of attention heads; must divide `width`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each invalid option."""
         if self.width % self.heads:
             yield "heads", f"must divide width ({self.width}), got {self.heads}"
 
-    def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps token ids (batch, length) to logits for every token, or for the last one."""
         import torch
         from torch import nn
         from torch.nn.functional import gelu
 
-        length, vocabulary = self.length(input_shape), self.vocabulary or num_outputs
+        length, vocabulary = self.require_sequence_length(input_shape), self.vocabulary or num_outputs
         width, heads, depth, outputs = self.width, self.heads, self.layers, self.outputs
 
         class Layer(nn.Module):

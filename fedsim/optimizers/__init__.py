@@ -8,39 +8,39 @@ from __future__ import annotations
 from dataclasses import fields
 from functools import cache
 
-from fedsim.core import LocalWork
-from fedsim.core.config.catalogue import discover
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.optimizers.config import Optimizer
 
 
 @cache
-def catalogue() -> dict[str, type[Optimizer]]:
+def get_catalog() -> dict[str, type[Optimizer]]:
     """Return the classes of the client optimizers, by their names in `client.optimizer`.
 
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['adagrad', 'adam', 'adamw', 'sgd']
     """
-    return discover(__name__, __path__, "name")
+    return discover_config_classes(__name__, __path__, "name")
 
 
-def options(cls: type[Optimizer]) -> tuple[str, ...]:
+def list_optimizer_options(cls: type[Optimizer]) -> tuple[str, ...]:
     """Return the `client:` keys that an optimizer takes.
 
-    >>> options(catalogue()["adam"])
+    >>> list_optimizer_options(get_catalog()["adam"])
     ('weight_decay', 'betas', 'eps')
     """
     return tuple(f.name for f in fields(cls) if f.name != "name")
 
 
-def chosen(work: LocalWork) -> Optimizer:
+def create_optimizer(work: LocalTrainingConfig) -> Optimizer:
     """Create the optimizer that the `client:` section `work` selects. Unset options keep the optimizer's defaults.
 
-    >>> chosen(LocalWork(optimizer="adam")).betas
+    >>> create_optimizer(LocalTrainingConfig(optimizer="adam")).betas
     (0.9, 0.999)
     """
-    cls = catalogue()[work.optimizer]
-    settings = {name: getattr(work, name) for name in options(cls)}
+    cls = get_catalog()[work.optimizer]
+    settings = {name: getattr(work, name) for name in list_optimizer_options(cls)}
     return cls(**{name: value for name, value in settings.items() if value is not None})
 
 
-__all__ = ["Optimizer", "catalogue", "chosen", "options"]
+__all__ = ["Optimizer", "create_optimizer", "get_catalog", "list_optimizer_options"]

@@ -25,7 +25,7 @@ class Adagrad(Optimizer):
     eps: float = 1e-10
 
     @property
-    def slots(self) -> int:
+    def num_state_vectors(self) -> int:
         """The number of state vectors per client: one, for the sum of squared gradients."""
         return 1
 

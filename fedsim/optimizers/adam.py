@@ -23,10 +23,10 @@ class Adam(Optimizer):
     name: Literal["adam"] = "adam"
     betas: tuple[float, float] = (0.9, 0.999)
     eps: float = 1e-8
-    counts: ClassVar[bool] = True
+    uses_step_count: ClassVar[bool] = True
 
     @property
-    def slots(self) -> int:
+    def num_state_vectors(self) -> int:
         """The number of state vectors per client: two, for the first and the second moment."""
         return 2
 

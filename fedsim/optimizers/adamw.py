@@ -20,7 +20,7 @@ class AdamW(Adam):
     """
 
     name: Literal["adamw"] = "adamw"  # type: ignore[assignment]  # Each optimizer has its own name.
-    decoupled: ClassVar[bool] = True
+    has_decoupled_decay: ClassVar[bool] = True
 
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor

@@ -28,14 +28,14 @@ class Optimizer(ABC):
     weight_decay: float = 0.0
     """The L2 coefficient. It is added to the gradient, or shrinks the weights directly, as in AdamW."""
 
-    decoupled: ClassVar[bool] = False
+    has_decoupled_decay: ClassVar[bool] = False
     """Whether `step` applies weight decay to the weights, instead of the caller adding it to the gradient."""
-    counts: ClassVar[bool] = False
+    uses_step_count: ClassVar[bool] = False
     """Whether a step depends on the number of earlier steps."""
 
     @property
     @abstractmethod
-    def slots(self) -> int:
+    def num_state_vectors(self) -> int:
         """The number of model-sized state vectors, such as momentum, that the optimizer keeps per client."""
 
     @abstractmethod
@@ -52,6 +52,6 @@ class Optimizer(ABC):
         count : the number of this step, from 1. If it differs between clients, a float64 tensor that broadcasts.
         """
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for incompatible options."""
         yield from ()

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedsim.core.client_hooks import Pace
+from fedsim.core.client_hooks import AdaptiveLrSettings
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -21,21 +21,21 @@ MAX_GROWTH = 1.1
 
 
 @dataclass(frozen=True)
-class AuthorsPace(Pace):
+class MultiplicativeLrSettings(AdaptiveLrSettings):
     """Settings that select the multiplicative learning rate update of the FedHyper authors' code.
 
     `server_update` is required, and `epsilon` is already divided by the number of participants.
     """
 
 
-class AdaptiveRates:
+class AdaptiveLrScheduler:
     """FedHyper's per-step learning rate factors for a batch of A clients during one round.
 
     For every step, call `compute_factors`, take the step, scale it with `scale_steps`, and call `update_factors`.
     Clients that have finished their steps must be the last rows.
     """
 
-    def __init__(self, pace: Pace, first: float) -> None:
+    def __init__(self, pace: AdaptiveLrSettings, first: float) -> None:
         self._settings, self._first_factor = pace, first
         self._rates: Tensor | None = None
         self._previous: Tensor | None = None
@@ -45,7 +45,7 @@ class AdaptiveRates:
         """Return each client's learning rate factor for the next local step, given that step's gradients."""
         import torch
 
-        if isinstance(self._settings, AuthorsPace):
+        if isinstance(self._settings, MultiplicativeLrSettings):
             count, device = len(gradients[0]), gradients[0].device
             return torch.ones(count, dtype=torch.float64, device=device) if self._rates is None else self._rates[:count]
         flat = torch.cat([flatten_to_rows(gradient).double() for gradient in gradients], dim=1)
@@ -53,25 +53,27 @@ class AdaptiveRates:
             self._rates = torch.full((len(flat),), self._first_factor, dtype=torch.float64, device=flat.device)
         else:
             agreement = (flat * self._previous[: len(flat)]).sum(1)  # finished clients are the last rows
-            if self._settings.last is not None:
+            if self._settings.server_update is not None:
                 if self._server_update is None:
-                    self._server_update = torch.as_tensor(self._settings.last, dtype=torch.float64, device=flat.device)
+                    self._server_update = torch.as_tensor(
+                        self._settings.server_update, dtype=torch.float64, device=flat.device
+                    )
                 agreement *= 1.0 - self._settings.epsilon * torch.sign((flat * self._server_update).sum(1))
             moved = self._rates[: len(flat)] + agreement
             self._rates = moved.clamp(1.0 / self._settings.bound, self._settings.bound)
         self._previous = flat
         return self._rates / self._first_factor  # the round's learning rate already includes the first factor
 
-    def observe(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
+    def update_factors(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Update the multiplicative learning rate factors after a local step from `before` to `weights`."""
         import torch
 
-        if not isinstance(self._settings, AuthorsPace):
+        if not isinstance(self._settings, MultiplicativeLrSettings):
             return
         step = torch.cat([flatten_to_rows(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1)
         if self._rates is None or self._previous is None or self._server_update is None:
             # As in the authors' code, the first step changes nothing, and the server's update takes its place.
-            self._server_update = torch.as_tensor(self._settings.last, dtype=torch.float64, device=step.device)
+            self._server_update = torch.as_tensor(self._settings.server_update, dtype=torch.float64, device=step.device)
             self._rates, self._previous = step.new_ones(len(step)), self._server_update.expand_as(step)
             return
         growth = (

@@ -28,7 +28,7 @@ class Sgd(Optimizer):
     nesterov: bool = False
 
     @property
-    def slots(self) -> int:
+    def num_state_vectors(self) -> int:
         """The number of state vectors per client: one for the velocity, or none without momentum."""
         return 1 if self.momentum else 0
 
@@ -41,7 +41,7 @@ class Sgd(Optimizer):
             gradient = gradient.add(velocity, alpha=self.momentum) if self.nesterov else velocity
         weight.add_(gradient, alpha=-rate)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject `nesterov` without momentum."""
         if self.nesterov and not self.momentum:
             yield "nesterov", "needs momentum, which is 0; set a momentum such as 0.9, or remove nesterov"

@@ -4,8 +4,8 @@ The choice depends only on the seed, so all strategies of a comparison get the s
 """
 
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import laws
-from fedsim.participation.environment import ScheduleHash, hash_so_far, schedule_hash
+from fedsim.participation.distributions import get_probability_distributions
+from fedsim.participation.environment import ScheduleHash, compute_running_hash, schedule_hash
 from fedsim.participation.processes import AnyParticipation, catalogue
 
 __all__ = [
@@ -13,7 +13,7 @@ __all__ = [
     "Participation",
     "ScheduleHash",
     "catalogue",
-    "hash_so_far",
-    "laws",
+    "compute_running_hash",
+    "get_probability_distributions",
     "schedule_hash",
 ]

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import Mask, digest, uniforms
+from fedsim.core.rng import Mask, derive_key, draw_uniforms
 
 
 @dataclass(frozen=True, eq=False)
@@ -23,13 +23,13 @@ class RoundArrivals:
 
     Attributes
     ----------
-    kept : the clients whose updates the server accepts.
+    accepted : the clients whose updates the server accepts.
     late : the clients that missed the deadline.
     surplus : the clients that met the deadline, but replied after the server had enough replies.
     seconds : the simulated duration of the round; 0 if no client was selected.
     """
 
-    kept: Ids
+    accepted: Ids
     late: Ids
     surplus: Ids
     seconds: float
@@ -39,7 +39,7 @@ class RoundArrivals:
 class VirtualClock:
     """Simulates how long clients take to download, train and upload, and which of them miss the deadline.
 
-    Each speed has one entry per client. The results depend only on the seed and the round. `size` is the number of
+    Each speed has one entry per client. The results depend only on the seed and the round. `target_cohort_size` is the number of
     replies that end a round, if the participation process selects a fixed number of clients.
     """
 
@@ -48,14 +48,14 @@ class VirtualClock:
     up_bytes_per_s: Vector
     down_bytes_per_s: Vector
     deadline_s: float | None = None
-    invite: float = 1.0
+    over_selection: float = 1.0
     jitter: float = 0.0
-    size: int | None = None
+    target_cohort_size: int | None = None
 
     @property
     def can_drop_clients(self) -> bool:
         """Whether a deadline or over-selection can discard replies, which lowers the participation probabilities."""
-        return self.deadline_s is not None or self.invite > 1
+        return self.deadline_s is not None or self.over_selection > 1
 
     def compute_completion_seconds(
         self,
@@ -92,10 +92,10 @@ class VirtualClock:
         >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3, size=10).count_needed_replies(11)  # two are absent
         10
         """
-        if self.size is not None:
-            return min(num_invited, self.size)
+        if self.target_cohort_size is not None:
+            return min(num_invited, self.target_cohort_size)
         # Round before truncating, because 33 / 1.1 is 29.999...
-        return min(num_invited, max(1, int(round(num_invited / self.invite, 9))))
+        return min(num_invited, max(1, int(round(num_invited / self.over_selection, 9))))
 
     def simulate_arrivals(
         self,
@@ -132,5 +132,5 @@ def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:
 
     This uses the transform of Box and Muller (1958).
     """
-    radius, angle = (uniforms(digest(seed, "devices.jitter", round), clients, part) for part in (0, 1))
+    radius, angle = (draw_uniforms(derive_key(seed, "devices.jitter", round), clients, part) for part in (0, 1))
     return np.asarray(np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle), dtype=np.float64)

@@ -8,33 +8,33 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fedsim.core import Process, ScenarioError, World
-from fedsim.core.config.plain import LATER
-from fedsim.core.rng import digest
-from fedsim.participation.distributions import Law
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.rng import derive_key
+from fedsim.participation.distributions import ProbabilityDistribution
 from fedsim.participation.modulations import AnyModulation
 from fedsim.participation.modulations.config import Modulation
-from fedsim.participation.select import Select
+from fedsim.participation.select import ClientSelection
 
 
 @dataclass(frozen=True, kw_only=True)
 class Participation(ABC):
     """Base class for the options of a participation process, which decides which clients take part in each round.
 
-    A subclass sets `kind` to its name in a scenario and implements `bare`. The method `process` builds that process and
+    A subclass sets `kind` to its name in a scenario and implements `build_base_process`. The method `process` builds that process and
     applies `modulate` and `select` to it. For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
     """
 
     kind: str
     """The name that selects this participation process in a scenario."""
 
-    modulate: AnyModulation | None = field(default=None, metadata=LATER, repr=False)
+    modulate: AnyModulation | None = field(default=None, metadata=ADDED_LATER, repr=False)
     """How the participation probabilities vary from round to round; null keeps them constant."""
-    select: Select | None = field(default=None, metadata=LATER, repr=False)
+    select: ClientSelection | None = field(default=None, metadata=ADDED_LATER, repr=False)
     """Sample a fixed number of the available clients in each round, for example `{size: 10}`. With null, all available
     clients take part."""
 
-    def process(self, world: World) -> Process:
+    def process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the participation process, including time-varying probabilities and client sampling if they are set.
 
         Parameters
@@ -52,17 +52,19 @@ class Participation(ABC):
         Examples
         --------
         >>> from fedsim.participation.processes.uniform import Uniform
-        >>> len(Uniform(size=3).process(World(seed=0, num_clients=10)).cohort(1))
+        >>> len(Uniform(size=3).process(EnvironmentInfo(seed=0, num_clients=10)).cohort(1))
         3
         """
-        for key, message in self.modifier_problems_in(world):
+        for key, message in self.find_modifier_problems(world):
             raise ScenarioError(f"participation.{key}: {message}")
-        base = self.bare(world)
+        base = self.build_base_process(world)
         if isinstance(self.modulate, Modulation):
-            base = self.modulate.over(base, world)  # This comes first: the server samples from the available clients
-        return self.select.over(base, world) if isinstance(self.select, Select) else base
+            base = self.modulate.apply_to(
+                base, world
+            )  # This comes first: the server samples from the available clients
+        return self.select.apply_to(base, world) if isinstance(self.select, ClientSelection) else base
 
-    def bare(self, world: World) -> Process:
+    def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the participation process without applying the `modulate` and `select` options.
 
         Raise ScenarioError if an option is invalid.
@@ -70,65 +72,67 @@ class Participation(ABC):
         raise NotImplementedError(f"{type(self).__name__} must implement the method bare(world)")
 
     @property
-    def in_turn(self) -> bool:
+    def has_one_client_per_round(self) -> bool:
         """Whether only one client trains in each round, so that parallel workers cannot speed up the run."""
         return False
 
     @property
-    def modified(self) -> bool:
+    def has_modifiers(self) -> bool:
         """Whether time-varying probabilities (`modulate`) or client sampling (`select`) are configured."""
-        return isinstance(self.modulate, Modulation) or isinstance(self.select, Select)
+        return isinstance(self.modulate, Modulation) or isinstance(self.select, ClientSelection)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for participation options that are invalid regardless of the client count.
 
         The keys of nested options are dotted.
         """
         yield from ()
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for options that conflict with the number of clients, and for invalid files.
 
         This method may use `world.num_clients` and `world.folder`, but not the labels, because no data is loaded yet.
         """
         yield from ()
 
-    def modifier_problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_modifier_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if `select` needs too many clients, or `modulate` cannot be applied."""
-        if isinstance(self.select, Select) and self.select.size > world.num_clients:
+        if isinstance(self.select, ClientSelection) and self.select.size > world.num_clients:
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
         if isinstance(self.modulate, Modulation) and self.modulate.needs_probabilities:
             yield from self._check_modulation(self.modulate, world)
 
-    def misfits(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_population_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for all options that conflict with the clients, even `modulate` and `select`."""
-        yield from self.problems_in(world)
-        yield from self.modifier_problems_in(world)
+        yield from self.find_problems_in(world)
+        yield from self.find_modifier_problems(world)
 
-    def _check_modulation(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
+    def _check_modulation(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a modulation cannot be applied to the clients' participation probabilities.
 
         Probabilities that are drawn from a distribution are checked later, when the run starts.
         """
         try:
-            process = self.bare(world)
+            process = self.build_base_process(world)
         except ScenarioError:  # Another check reports this error.
             return
-        if process.probabilities is not None and isinstance(getattr(self, "probabilities", None), Law):
+        if process.probabilities is not None and isinstance(
+            getattr(self, "probabilities", None), ProbabilityDistribution
+        ):
             return
-        yield from modulation.unfit(process.probabilities)
+        yield from modulation.find_probability_problems(process.probabilities)
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if no client can take part in any of the first `rounds` rounds, and None otherwise.
 
         fedsim calls this method only if the options are valid.
         """
         return None
 
-    def check(self, world: World) -> None:
+    def raise_if_invalid(self, world: EnvironmentInfo) -> None:
         """Raise a ScenarioError that lists all invalid participation options, if there are any."""
-        problems = [*self.problems(), *self.problems_in(world)]
+        problems = [*self.find_problems(), *self.find_problems_in(world)]
         if problems:
             raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in problems))
 
@@ -138,7 +142,9 @@ def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[t
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
-def build_part_world(world: World, index: int, first: int = 0, size: int | None = None) -> World:
+def build_child_environment(
+    world: EnvironmentInfo, index: int, first: int = 0, size: int | None = None
+) -> EnvironmentInfo:
     """Return the seed and clients for one of the processes inside a combined process such as `groups`.
 
     The child process gets `size` clients, starting at client `first`. Its seed is a hash of the parent's seed and of
@@ -148,7 +154,7 @@ def build_part_world(world: World, index: int, first: int = 0, size: int | None 
     counts = world.label_counts
     return replace(
         world,
-        seed=digest(world.seed, "participation.part", index),
+        seed=derive_key(world.seed, "participation.part", index),
         num_clients=size,
         label_counts=None if counts is None else lambda: np.asarray(counts())[first : first + size],
     )

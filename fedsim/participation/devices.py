@@ -10,18 +10,18 @@ from typing import Annotated
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core import Process, ScenarioError, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.select import Select
+from fedsim.participation.select import ClientSelection
 from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
-from fedsim.participation.table import read_table, unknown_clients
+from fedsim.participation.table import find_unknown_clients, read_table
 from fedsim.tabular.numbers import DecimalMark
 
 _SPEEDS = ("steps_per_s", "up_bytes_per_s", "down_bytes_per_s")
@@ -61,7 +61,7 @@ class Devices(TracksExplicitKeys):
     """The over-selection factor: the server invites more clients than it needs and keeps the fastest replies. With
     `uniform` participation or `select`, it invites ceil(invite * size) clients and keeps `size` replies. Otherwise, it
     invites all n available clients and keeps floor(n / invite) replies."""
-    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
 
     @property
@@ -69,13 +69,13 @@ class Devices(TracksExplicitKeys):
         """Whether a deadline or over-selection can discard replies, which lowers the participation probabilities."""
         return self.deadline_s is not None or self.invite > 1
 
-    def invited(self, size: int) -> int:
+    def count_invited_clients(self, size: int) -> int:
         """Return how many clients the server invites, with over-selection, to get `size` replies."""
         return ceil(round(self.invite * size, 9))  # Round first, because 1.1 * 50 is 55.00000000000001
 
-    def clock(self, world: World) -> VirtualClock:
+    def build_clock(self, world: EnvironmentInfo) -> VirtualClock:
         """Build the clock that simulates the clients' timing. Raise ScenarioError if the speeds are invalid."""
-        problems = [*self.problems(), *self._check_lengths(world)]
+        problems = [*self.find_problems(), *self._check_lengths(world)]
         if problems:
             raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in problems))
         speeds = (
@@ -85,10 +85,10 @@ class Devices(TracksExplicitKeys):
         )
         steps, up, down = speeds
         return VirtualClock(
-            world.seed, steps, up, down, deadline_s=self.deadline_s, invite=self.invite, jitter=self.jitter
+            world.seed, steps, up, down, deadline_s=self.deadline_s, over_selection=self.invite, jitter=self.jitter
         )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for device options that are invalid regardless of the number of clients."""
         explicit = {name for name in _SPEEDS if self.was_set(name)}
         if len(explicit) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
@@ -98,10 +98,10 @@ class Devices(TracksExplicitKeys):
             if self.file is not None and (name in explicit or getattr(self, name) != getattr(Devices, name)):
                 yield name, "cannot be combined with `file`, which already gives this speed; remove one of them"
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for speed lists of the wrong length, and for each error in the device file."""
         yield from self._check_lengths(world)
-        pickled = self.file is not None and fedscale.is_pickled(place_of(self.file, world.folder))
+        pickled = self.file is not None and fedscale.is_pickled(resolve_path(self.file, world.folder))
         batch = self._check_batch_size(pickled)
         if batch is not None:
             yield "batch_size", batch
@@ -117,14 +117,14 @@ class Devices(TracksExplicitKeys):
             return "is required, because FedScale's file gives milliseconds per example"
         return "is for FedScale's device file only; remove it" if self.batch_size is not None and not pickled else None
 
-    def _check_lengths(self, world: World) -> Iterator[tuple[str, str]]:
+    def _check_lengths(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         for name in _SPEEDS:
             value = getattr(self, name)
             if isinstance(value, (tuple, list)) and len(value) != world.num_clients:
                 yield name, f"the list has {len(value)} entries, but there are {world.num_clients} clients"
 
-    def _read_speeds_file(self, world: World) -> list[Vector]:
-        path = place_of(str(self.file), world.folder)
+    def _read_speeds_file(self, world: EnvironmentInfo) -> list[Vector]:
+        path = resolve_path(str(self.file), world.folder)
         if fedscale.is_pickled(path):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._check_batch_size(True)}")
@@ -135,11 +135,11 @@ class Devices(TracksExplicitKeys):
         repeated = np.ones(len(table), bool)
         repeated[first_rows] = False
         problems = [
-            *unknown_clients(table, world.num_clients),
-            *table.report_rows(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
+            *find_unknown_clients(table, world.num_clients),
+            *table.build_row_problems(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
         ]
         for name in _SPEEDS:
-            problems += table.report_rows(table.columns[name] <= 0, name, lambda row: "must be positive")
+            problems += table.build_row_problems(table.columns[name] <= 0, name, lambda row: "must be positive")
         table.raise_problems(problems)
         missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
         if missing.size:
@@ -150,27 +150,29 @@ class Devices(TracksExplicitKeys):
         return [table.columns[name][order] for name in _SPEEDS]
 
 
-def build_environment(
-    participation: Participation, devices: Devices | None, world: World
-) -> tuple[Process, VirtualClock | None]:
+def build_process_and_clock(
+    participation: Participation, devices: Devices | None, world: EnvironmentInfo
+) -> tuple[ParticipationProcess, VirtualClock | None]:
     """Build the participation process and, if the scenario has device speeds, the clock that simulates timing.
 
     Over-selection is applied to the process, so a saved schedule lists all invited clients.
     """
     if devices is None:
         return participation.process(world), None
-    clock = devices.clock(world)
-    selection = participation.select if isinstance(participation.select, Select) else participation
-    if devices.invite > 1 and isinstance(selection, Select | Uniform):
+    clock = devices.build_clock(world)
+    selection = participation.select if isinstance(participation.select, ClientSelection) else participation
+    if devices.invite > 1 and isinstance(selection, ClientSelection | Uniform):
         larger = _apply_over_selection(selection, devices, world)
-        clock = replace(clock, size=selection.size)
-        participation = replace(participation, select=larger) if isinstance(larger, Select) else larger
+        clock = replace(clock, target_cohort_size=selection.size)
+        participation = replace(participation, select=larger) if isinstance(larger, ClientSelection) else larger
     return participation.process(world), clock
 
 
-def _apply_over_selection(selection: Select | Uniform, devices: Devices, world: World) -> Select | Uniform:
+def _apply_over_selection(
+    selection: ClientSelection | Uniform, devices: Devices, world: EnvironmentInfo
+) -> ClientSelection | Uniform:
     """Return a copy of a client sampling config that samples more clients, by the over-selection factor."""
-    invited = devices.invited(selection.size)
+    invited = devices.count_invited_clients(selection.size)
     if invited > world.num_clients:
         text = f"{devices.invite:g} x {selection.size} = {invited} clients, but there are {world.num_clients}"
         raise ScenarioError(f"devices.invite: is too large: it invites {text}")

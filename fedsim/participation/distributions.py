@@ -15,29 +15,29 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.config.tagged import Tagged
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 
 Probability = Annotated[float, Gt(0), Le(1)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Law(ABC):
+class ProbabilityDistribution(ABC):
     """Base class for distributions of participation probabilities. A subclass sets `law` to its name in a scenario."""
 
     @abstractmethod
-    def draw(self, world: World) -> Vector:
+    def draw(self, world: EnvironmentInfo) -> Vector:
         """Return each client's participation probability, which must be in (0, 1]."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for options of the distribution that contradict each other."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
-class LabelDirichlet(Law):
+class LabelDirichlet(ProbabilityDistribution):
     """Each client's participation probability depends on the class labels in its data.
 
     With C classes, client i has the probability clip(mean * C * <kappa_i, q>, min, 1). kappa_i is its label histogram,
@@ -55,20 +55,20 @@ class LabelDirichlet(Law):
     min: Probability = 0.02
     """The smallest participation probability. Lower values are raised to it."""
 
-    def draw(self, world: World) -> Vector:
+    def draw(self, world: EnvironmentInfo) -> Vector:
         """Return each client's participation probability, computed from its label counts and random class weights."""
         counts = np.zeros((0, 0)) if world.label_counts is None else np.asarray(world.label_counts(), dtype=np.float64)
         if counts.shape[1] == 0:
             raise ScenarioError("participation.probabilities: label_dirichlet needs a dataset with labels")
         kappa = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1.0)  # (N, C)
         classes = counts.shape[1]
-        class_weights = stream(world.seed, "participation.law").dirichlet(np.full(classes, self.alpha))
+        class_weights = create_generator(world.seed, "participation.law").dirichlet(np.full(classes, self.alpha))
         probabilities: Vector = np.clip(self.mean * classes * (kappa @ class_weights), self.min, 1.0)
         return probabilities
 
 
 @dataclass(frozen=True, kw_only=True)
-class TwoLevel(Law):
+class TwoLevelProbabilities(ProbabilityDistribution):
     """Two participation probabilities: the first `share` of the clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
@@ -79,18 +79,18 @@ class TwoLevel(Law):
     low: Probability = 0.1
     """The participation probability of the clients that take part rarely."""
 
-    def draw(self, world: World) -> Vector:
+    def draw(self, world: EnvironmentInfo) -> Vector:
         """Return each client's participation probability: `high` for the first clients, and `low` for the rest."""
         return np.where(np.arange(world.num_clients) < round(self.share * world.num_clients), self.high, self.low)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Beta(Law):
+class BetaProbabilities(ProbabilityDistribution):
     """Each client's participation probability is drawn independently from Beta(a, b), and is at least `min`."""
 
     law: Literal["beta"] = "beta"
@@ -101,13 +101,15 @@ class Beta(Law):
     min: Probability = 0.02
     """The smallest participation probability. Lower values are raised to it."""
 
-    def draw(self, world: World) -> Vector:
+    def draw(self, world: EnvironmentInfo) -> Vector:
         """Draw each client's participation probability from the beta distribution."""
-        return np.maximum(stream(world.seed, "participation.law").beta(self.a, self.b, world.num_clients), self.min)
+        return np.maximum(
+            create_generator(world.seed, "participation.law").beta(self.a, self.b, world.num_clients), self.min
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
-class UniformLaw(Law):
+class UniformProbabilities(ProbabilityDistribution):
     """Each client's participation probability is drawn independently and uniformly between `low` and `high`."""
 
     law: Literal["uniform"] = "uniform"
@@ -116,21 +118,25 @@ class UniformLaw(Law):
     high: Probability = 1.0
     """The largest participation probability."""
 
-    def draw(self, world: World) -> Vector:
+    def draw(self, world: EnvironmentInfo) -> Vector:
         """Draw each client's participation probability uniformly between `low` and `high`."""
-        return self.low + (self.high - self.low) * stream(world.seed, "participation.law").random(world.num_clients)
+        return self.low + (self.high - self.low) * create_generator(world.seed, "participation.law").random(
+            world.num_clients
+        )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
 
-AnyLaw = Annotated[LabelDirichlet | TwoLevel | Beta | UniformLaw, Tagged("law")]
-Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | AnyLaw
+AnyProbabilityDistribution = Annotated[
+    LabelDirichlet | TwoLevelProbabilities | BetaProbabilities | UniformProbabilities, Tagged("law")
+]
+Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | AnyProbabilityDistribution
 
 
-def laws() -> dict[str, type[Law]]:
+def get_probability_distributions() -> dict[str, type[ProbabilityDistribution]]:
     """Return the built-in distributions of participation probabilities.
 
     Returns
@@ -139,16 +145,21 @@ def laws() -> dict[str, type[Law]]:
 
     Examples
     --------
-    >>> sorted(laws())
+    >>> sorted(get_probability_distributions())
     ['beta', 'label_dirichlet', 'two_level', 'uniform']
     """
-    return {"label_dirichlet": LabelDirichlet, "two_level": TwoLevel, "beta": Beta, "uniform": UniformLaw}
+    return {
+        "label_dirichlet": LabelDirichlet,
+        "two_level": TwoLevelProbabilities,
+        "beta": BetaProbabilities,
+        "uniform": UniformProbabilities,
+    }
 
 
 def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a participation probability is outside (0, 1] or its distribution is invalid."""
-    if isinstance(probabilities, Law):
-        yield from ((f"probabilities.{key}", message) for key, message in probabilities.problems())
+    if isinstance(probabilities, ProbabilityDistribution):
+        yield from ((f"probabilities.{key}", message) for key, message in probabilities.find_problems())
         return
     values = np.atleast_1d(np.asarray(probabilities, dtype=np.float64))
     for index in np.flatnonzero(~((values > 0) & (values <= 1)))[:1]:
@@ -159,16 +170,16 @@ def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str
         )
 
 
-def check_probabilities_for_clients(probabilities: Probabilities, world: World) -> Iterator[tuple[str, str]]:
+def check_probabilities_for_clients(probabilities: Probabilities, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a list of participation probabilities does not have one entry per client."""
-    if not isinstance(probabilities, Law) and np.ndim(probabilities) == 1:
+    if not isinstance(probabilities, ProbabilityDistribution) and np.ndim(probabilities) == 1:
         length = np.size(np.asarray(probabilities))
         if length != world.num_clients:
             yield "probabilities", f"the list has {length} entries, but there are {world.num_clients} clients"
 
 
-def resolve(probabilities: Probabilities, world: World) -> Vector:
+def resolve_probabilities(probabilities: Probabilities, world: EnvironmentInfo) -> Vector:
     """Convert a number, list or distribution of participation probabilities to an array with one entry per client."""
-    if isinstance(probabilities, Law):
+    if isinstance(probabilities, ProbabilityDistribution):
         return np.asarray(probabilities.draw(world), dtype=np.float64)
     return np.broadcast_to(np.asarray(probabilities, dtype=np.float64), (world.num_clients,)).copy()

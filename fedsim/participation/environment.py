@@ -12,14 +12,14 @@ from hashlib import sha256
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ClientData, LocalWork, Process
+from fedsim.core import ClientData, LocalTrainingConfig, ParticipationProcess
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
 from fedsim.participation.clock import RoundArrivals, VirtualClock
 
 
 @dataclass(frozen=True)
-class Attendance:
+class RoundAttendance:
     """The clients that were selected in a round and, if time is simulated, which of them replied in time.
 
     `model_bytes` is the size of the model in each direction.
@@ -31,69 +31,69 @@ class Attendance:
     model_bytes: int
 
     @property
-    def present(self) -> Ids:
+    def participants(self) -> Ids:
         """The sorted IDs of the clients whose updates the server accepts. Late clients are not trained at all."""
-        return self.scheduled if self.arrivals is None else self.arrivals.kept
+        return self.scheduled if self.arrivals is None else self.arrivals.accepted
 
 
 @dataclass
-class Environment:
+class ParticipationSimulator:
     """Determines the participants of each round, from client availability, device speeds and the deadline.
 
     Parameters
     ----------
     process : decides which clients are scheduled.
     clock : gives each client's duration; None if time is not simulated.
-    steps : (N,) each client's local steps per round.
+    local_steps : (N,) each client's local steps per round.
     model_bytes : the size of the model in each direction.
     up_bytes : the size of a compressed update. An uncompressed first message is counted at this size too.
-    silent : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
-    beside : round -> the bytes (down, up) that are sent in addition to the model and the update, or None if nothing at
+    find_lost_replies : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
+    count_extra_bytes : round -> the bytes (down, up) that are sent in addition to the model and the update, or None if nothing at
         all is sent. Compression shrinks the extra upload by the same ratio as the update.
     """
 
-    process: Process
+    process: ParticipationProcess
     clock: VirtualClock | None
-    steps: Ids
+    local_steps: Ids
     model_bytes: int
     up_bytes: int | None = None
-    silent: Callable[[int, Ids], Mask] | None = None
-    beside: Callable[[int], tuple[int, int] | None] = lambda round: (0, 0)
-    _last: Attendance | None = field(default=None, init=False, repr=False)
+    find_lost_replies: Callable[[int, Ids], Mask] | None = None
+    count_extra_bytes: Callable[[int], tuple[int, int] | None] = lambda round: (0, 0)
+    _last: RoundAttendance | None = field(default=None, init=False, repr=False)
 
-    def compute_attendance(self, round: int) -> Attendance:
+    def compute_attendance(self, round: int) -> RoundAttendance:
         """Return the selected clients of a round and which of them replied in time. The last result is cached."""
         if self._last is None or self._last.round != round:
             scheduled, arrivals = self.process.cohort(round), None
             if self.clock is not None:
-                silent = None if self.silent is None else self.silent(round, scheduled)
+                silent = None if self.find_lost_replies is None else self.find_lost_replies(round, scheduled)
                 sent = self.count_message_bytes(round)
-                arrivals = self.clock.simulate_arrivals(round, scheduled, self.steps[scheduled], *sent, silent)
-            self._last = Attendance(round, scheduled, arrivals, self.model_bytes)
+                arrivals = self.clock.simulate_arrivals(round, scheduled, self.local_steps[scheduled], *sent, silent)
+            self._last = RoundAttendance(round, scheduled, arrivals, self.model_bytes)
         return self._last
 
     def count_message_bytes(self, round: int) -> tuple[float, float]:
         """Return the bytes that one client receives and sends in a round."""
-        size, extra = self.model_bytes, self.beside(round)
+        size, extra = self.model_bytes, self.count_extra_bytes(round)
         up = size if self.up_bytes is None else self.up_bytes
         return (0, 0.0) if extra is None else (size + extra[0], up * (1 + extra[1] / max(1, size)))
 
-    def hash_so_far(self, rounds: int) -> ScheduleHash:
+    def compute_running_hash(self, rounds: int) -> ScheduleHash:
         """Return a running hash of the clients selected in the first `rounds` rounds, for resuming a run."""
-        return hash_so_far(self.process, rounds)
+        return compute_running_hash(self.process, rounds)
 
-    def add_to_hash(self, running: ScheduleHash, attendance: Attendance) -> None:
+    def add_to_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
         """Add a round's selected clients to the running hash of the schedule. Client failures do not change it."""
         running.update(attendance.scheduled)
 
     def get_participants(self, round: int) -> Ids:
         """Return the sorted IDs of the clients whose updates the server accepts in a round."""
-        return self.compute_attendance(round).present
+        return self.compute_attendance(round).participants
 
 
-def local_steps(work: LocalWork, data: ClientData) -> Ids:
+def count_local_steps(work: LocalTrainingConfig, data: ClientData) -> Ids:
     """Return the number of local SGD steps that each client takes in a round."""
-    return work.steps(data.num_examples)
+    return work.count_steps(data.num_examples)
 
 
 def pack_cohort_bits(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
@@ -139,7 +139,7 @@ class ScheduleHash:
         return self._digest.hexdigest()
 
 
-def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
+def compute_running_hash(process: ParticipationProcess, rounds: int) -> ScheduleHash:
     """Hash the clients that a participation process selects in its first rounds, so that more rounds can be added.
 
     Parameters
@@ -154,7 +154,7 @@ def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
     Examples
     --------
     >>> from fedsim.participation.processes.full import FullProcess
-    >>> running = hash_so_far(FullProcess(3), 1)
+    >>> running = compute_running_hash(FullProcess(3), 1)
     >>> running.update(np.arange(3))
     >>> running.hexdigest() == schedule_hash(FullProcess(3), 2)
     True
@@ -165,7 +165,7 @@ def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
     return running
 
 
-def schedule_hash(process: Process, rounds: int) -> str:
+def schedule_hash(process: ParticipationProcess, rounds: int) -> str:
     """Return the SHA-256 of the cohorts that a participation process selects in rounds 1..`rounds`.
 
     A run reports this value as `schedule_hash`, and a schedule file stores it as `hash`. Two runs with the same value
@@ -186,4 +186,4 @@ def schedule_hash(process: Process, rounds: int) -> str:
     >>> schedule_hash(FullProcess(8), 2) == sha256(bytes([255, 255])).hexdigest()
     True
     """
-    return hash_so_far(process, rounds).hexdigest()
+    return compute_running_hash(process, rounds).hexdigest()

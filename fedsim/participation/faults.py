@@ -12,7 +12,7 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.contracts import Ids
-from fedsim.core.rng import Mask, digest, uniforms
+from fedsim.core.rng import Mask, derive_key, draw_uniforms
 
 Fault = Literal["crash", "message_loss", "nan"]
 FAULTS: tuple[Fault, ...] = ("crash", "message_loss", "nan")
@@ -34,21 +34,21 @@ class Faults:
     """The probability that a client's update contains a NaN."""
 
     @property
-    def replying(self) -> float:
+    def success_probability(self) -> float:
         """The probability that a participating client suffers no injected fault in a round."""
         return (1 - self.crash) * (1 - self.message_loss) * (1 - self.nan)
 
-    def silent(self, seed: int, round: int, clients: Ids) -> Mask:
+    def find_lost_replies(self, seed: int, round: int, clients: Ids) -> Mask:
         """Return a mask of the clients whose reply is lost in a round, by a crash or a lost message."""
-        masks = self.events(seed, round, clients)
+        masks = self.draw_faults(seed, round, clients)
         return masks["crash"] | masks["message_loss"]
 
-    def spared(self, seed: int, round: int, clients: Ids) -> Ids:
+    def remove_failed_clients(self, seed: int, round: int, clients: Ids) -> Ids:
         """Return the IDs of those `clients` that suffer no injected fault in a round."""
-        survivors: Ids = clients[~np.logical_or.reduce([*self.events(seed, round, clients).values()])]
+        survivors: Ids = clients[~np.logical_or.reduce([*self.draw_faults(seed, round, clients).values()])]
         return survivors
 
-    def events(self, seed: int, round: int, clients: Ids) -> dict[Fault, Mask]:
+    def draw_faults(self, seed: int, round: int, clients: Ids) -> dict[Fault, Mask]:
         """Draw the injected faults of a round. Return a mask over `clients` for each kind of fault.
 
         A client's fault depends only on (seed, round, client), not on the other participants.
@@ -56,6 +56,8 @@ class Faults:
         healthy = np.ones(len(clients), bool)
         masks: dict[Fault, Mask] = {}
         for kind in FAULTS:
-            masks[kind] = healthy & (uniforms(digest(seed, f"faults.{kind}"), round, clients) < getattr(self, kind))
+            masks[kind] = healthy & (
+                draw_uniforms(derive_key(seed, f"faults.{kind}"), round, clients) < getattr(self, kind)
+            )
             healthy &= ~masks[kind]
         return masks

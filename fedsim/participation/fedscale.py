@@ -22,7 +22,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
 from fedsim.system.safe_pickle import decode_key, load_safe_pickle
 
-TRAINING = 3.0
+FORWARD_PASSES_PER_STEP = 3.0
 """The cost of a training step in forward passes. The backward pass costs two."""
 
 
@@ -35,7 +35,7 @@ def is_pickled(path: Path) -> bool:
         return False
 
 
-def read_windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
+def read_availability_windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
     """Read the time windows in which devices are available from FedScale's `client_behave_trace` file.
 
     Return the client, start and exclusive end of each window, and the time after which each client's windows repeat. By
@@ -74,7 +74,7 @@ def read_speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
             capacities[client] = pair
     _raise_problems(path, problems)
     # A kilobit has 1024 bits. Upload and download have the same bandwidth.
-    steps, bandwidth = 1000.0 / (TRAINING * batch_size * capacities[:, 0]), capacities[:, 1] * 1024 / 8
+    steps, bandwidth = 1000.0 / (FORWARD_PASSES_PER_STEP * batch_size * capacities[:, 0]), capacities[:, 1] * 1024 / 8
     return [steps, bandwidth, bandwidth.copy()]
 
 

@@ -10,21 +10,21 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Process, ScenarioError, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.contracts import Vector
 from fedsim.participation.config import Participation
-from fedsim.participation.fedscale import is_pickled, read_windows
+from fedsim.participation.fedscale import is_pickled, read_availability_windows
 from fedsim.participation.modulations.sine import Sine
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.markov import Markov
-from fedsim.participation.processes.schedule import SavedProcess
+from fedsim.participation.processes.schedule import ScheduleFileProcess
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.schedules.file import read_schedule
 from fedsim.participation.table import read_table
 
-Presence = npt.NDArray[np.bool_]
-MOST_ROUNDS, LONGEST, LOOKED_AT = 100_000, 500, 200
+AvailabilityMatrix = npt.NDArray[np.bool_]
+MAX_ROUNDS, MAX_PERIOD, MAX_SAMPLED_CLIENTS = 100_000, 500, 200
 """Limits for fitting a trace: its number of rounds, the longest period to try, and the number of clients that the
 cyclic fit uses."""
 
@@ -45,7 +45,7 @@ class FittedProcess:
     errors: Mapping[str, float]
 
 
-def fit_markov(available: Presence) -> FittedProcess:
+def fit_markov(available: AvailabilityMatrix) -> FittedProcess:
     """Fit one two-state Markov chain to the availability of all clients, by maximum likelihood given the first round.
 
     A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
@@ -65,17 +65,17 @@ def fit_markov(available: Presence) -> FittedProcess:
     return FittedProcess(config, yaml, {"p": p_error, "activation": return_error})
 
 
-def fit_cyclic(available: Presence) -> FittedProcess:
+def fit_cyclic(available: AvailabilityMatrix) -> FittedProcess:
     """Fit periodic availability by least squares: choose the period with the fewest mismatched client-rounds.
 
     For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
     share of client-rounds that differ. The smallest period whose error is within 0.001 of the best is chosen.
     """
     rounds = len(available)
-    periods = np.arange(2, min(rounds // 2, LONGEST) + 1)
+    periods = np.arange(2, min(rounds // 2, MAX_PERIOD) + 1)
     if not periods.size:
         raise ScenarioError(f"--kind cyclic: {rounds} rounds are too few; the fit needs two full periods")
-    sample = available[:, np.unique(np.linspace(0, available.shape[1] - 1, LOOKED_AT).astype(int))]
+    sample = available[:, np.unique(np.linspace(0, available.shape[1] - 1, MAX_SAMPLED_CLIENTS).astype(int))]
     fits = [_measure_cyclic_fit_error(sample, int(period)) for period in periods]
     errors = np.array([error for error, _ in fits])
     best = int(np.argmax(errors <= errors.min() + 1e-3))
@@ -85,7 +85,7 @@ def fit_cyclic(available: Presence) -> FittedProcess:
     return FittedProcess(config, yaml, {"share of client-rounds that differ": float(errors[best])})
 
 
-def _measure_cyclic_fit_error(available: Presence, period: int) -> tuple[float, int]:
+def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tuple[float, int]:
     """Return the error rate of the best cyclic fit with this period, and the length of its availability window."""
     rounds, clients = available.shape
     window = min(max(1, round(period * float(available.mean()))), period)
@@ -101,14 +101,14 @@ def _measure_cyclic_fit_error(available: Presence, period: int) -> tuple[float, 
     return float((available.sum() - best.sum()) / (rounds * clients)), window
 
 
-def fit_sine(available: Presence) -> FittedProcess:
+def fit_sine(available: AvailabilityMatrix) -> FittedProcess:
     """Fit a sine wave to the share of available clients in each round t, by least squares.
 
     The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
     in p a and p (1 - a). P minimizes the sum of squares. Standard errors are those of the linear fit.
     """
     share = available.mean(axis=1)
-    periods = np.arange(3, min(len(share) // 2, LONGEST) + 1)
+    periods = np.arange(3, min(len(share) // 2, MAX_PERIOD) + 1)
     if not periods.size:
         raise ScenarioError(f"--kind sine: {len(share)} rounds are too few; the fit needs two full periods")
     fits = [_fit_sine_wave(share, int(period)) for period in periods]
@@ -140,14 +140,14 @@ def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, floa
     return squares, (float(coefficients[0]), float(coefficients[1])), (float(errors[0]), float(errors[1]))
 
 
-KINDS: Mapping[str, Callable[[Presence], FittedProcess]] = {
+FIT_FUNCTIONS: Mapping[str, Callable[[AvailabilityMatrix], FittedProcess]] = {
     "markov": fit_markov,
     "cyclic": fit_cyclic,
     "sine": fit_sine,
 }
 
 
-def sample_availability(process: Process, rounds: int) -> Presence:
+def sample_availability(process: ParticipationProcess, rounds: int) -> AvailabilityMatrix:
     """Run a participation process and return a boolean matrix (rounds, clients) that marks the available clients."""
     available = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
@@ -155,7 +155,7 @@ def sample_availability(process: Process, rounds: int) -> Presence:
     return available
 
 
-def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
+def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[AvailabilityMatrix, str]:
     """Read a trace into a boolean availability matrix (rounds, clients), and describe its rounds in words.
 
     A trace is a CSV file with client,start_s,end_s, FedScale's availability file, or a file from `fedsim schedule`. By
@@ -165,36 +165,38 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[P
         if round_s is not None:
             raise ScenarioError("--round-s: applies only to traces in seconds, not to a schedule file; leave it out")
         saved = read_schedule(path)
-        return sample_availability(SavedProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
+        return sample_availability(ScheduleFileProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
     if is_pickled(path):
-        owners, start, end, lengths = read_windows(path)
+        owners, start, end, lengths = read_availability_windows(path)
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
     else:
         table = read_table(path, ("client", "start_s", "end_s"))
         table.raise_problems([])
         clients = max(int(table.columns["client"].max()) + 1, 1)
-        Trace(file=str(path.absolute()), round_s=1.0).process(World(0, clients))  # reports every invalid line
+        Trace(file=str(path.absolute()), round_s=1.0).process(EnvironmentInfo(0, clients))  # reports every invalid line
         times = np.concatenate([table.columns["start_s"], table.columns["end_s"]])
         length = float(table.columns["end_s"].max())
     if round_s is None:
         step = gcd(*times.astype(np.int64).tolist()) if (times == np.floor(times)).all() else 0
-        round_s = float(step) if step and length / step <= MOST_ROUNDS / 10 else length / 1000
+        round_s = float(step) if step and length / step <= MAX_ROUNDS / 10 else length / 1000
     rounds = int(length / round_s)
-    if not 4 <= rounds <= MOST_ROUNDS:
-        text = f"the trace of {length:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {MOST_ROUNDS:,} can be fitted"
+    if not 4 <= rounds <= MAX_ROUNDS:
+        text = f"the trace of {length:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {MAX_ROUNDS:,} can be fitted"
         raise ScenarioError(f"--round-s: {text}")
     config = Trace(file=str(path.absolute()), round_s=round_s)
-    return sample_availability(config.process(World(0, clients)), rounds), f"{rounds:,} rounds of {round_s:g} s"
+    return sample_availability(
+        config.process(EnvironmentInfo(0, clients)), rounds
+    ), f"{rounds:,} rounds of {round_s:g} s"
 
 
-def fit_process(kind: str, available: Presence) -> FittedProcess:
+def fit_process(kind: str, available: AvailabilityMatrix) -> FittedProcess:
     """Fit a `markov`, `cyclic` or `sine` participation process to a trace. Raise ScenarioError if that fails."""
-    if kind not in KINDS:
-        raise ScenarioError(f"--kind: must be one of {', '.join(KINDS)}, got {kind!r}")
-    return KINDS[kind](available)
+    if kind not in FIT_FUNCTIONS:
+        raise ScenarioError(f"--kind: must be one of {', '.join(FIT_FUNCTIONS)}, got {kind!r}")
+    return FIT_FUNCTIONS[kind](available)
 
 
-def draw(path: Path, title: str, available: Presence, fitted: FittedProcess, seed: int = 0) -> None:
+def save_fit_plot(path: Path, title: str, available: AvailabilityMatrix, fitted: FittedProcess, seed: int = 0) -> None:
     """Save a figure that compares an availability trace with a sample of the process that was fitted to it."""
     from io import BytesIO
 
@@ -205,7 +207,7 @@ def draw(path: Path, title: str, available: Presence, fitted: FittedProcess, see
     from fedsim.system.files import atomic_write
 
     rounds, clients = available.shape
-    sample = sample_availability(fitted.config.process(World(seed, clients)), rounds)
+    sample = sample_availability(fitted.config.process(EnvironmentInfo(seed, clients)), rounds)
     figure = Figure(figsize=(12, 6.5), layout="constrained")
     FigureCanvasAgg(figure)
     figure.suptitle(title, parse_math=False)

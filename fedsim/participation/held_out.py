@@ -6,17 +6,17 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedsim.core import Process, ScenarioError, rng
+from fedsim.core import ParticipationProcess, ScenarioError, rng
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 
 
-def draw_held_out(fraction: float | None, num_clients: int, seed: int) -> Mask:
+def draw_held_out_clients(fraction: float | None, num_clients: int, seed: int) -> Mask:
     """Choose a random `fraction` of the clients to exclude from training, and return them as a mask.
 
     The choice depends only on the seed. With `fraction=None`, no client is excluded.
 
-    >>> int(draw_held_out(0.25, 8, seed=0).sum())
+    >>> int(draw_held_out_clients(0.25, 8, seed=0).sum())
     2
 
     Raises
@@ -30,15 +30,15 @@ def draw_held_out(fraction: float | None, num_clients: int, seed: int) -> Mask:
     if not 0 < count < num_clients:
         text = f"{fraction:g} of {num_clients} clients is {count}; hold out at least one client, and leave one to train"
         raise ScenarioError(f"evaluate.held_out: {text}")
-    held_out[rng.stream(seed, "evaluate.held_out").permutation(num_clients)[:count]] = True
+    held_out[rng.create_generator(seed, "evaluate.held_out").permutation(num_clients)[:count]] = True
     return held_out
 
 
 @dataclass(frozen=True)
-class WithoutHeldOut:
+class ProcessWithoutHeldOutClients:
     """Wraps a participation process and removes the clients that are held out of training from every cohort."""
 
-    process: Process
+    process: ParticipationProcess
     held_out: Mask
 
     @property

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
 from fedsim.plugins.errors import PluginError, running_user_code, wrap_user_method
@@ -20,7 +20,7 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.reference import PluginRef
 
-CHECKED = ("problems", "problems_in", "nobody_comes")
+GUARDED_METHODS = ("problems", "problems_in", "nobody_comes")
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,13 +29,13 @@ class CustomProcess:
 
     num_clients: int
     inner: Any
-    text: str
-    place: str
+    reference: str
+    location: str
     seed: int
 
     def cohort(self, round: int) -> Ids:
         """Call the user's process, validate the result, and return the sorted IDs of a round's participants."""
-        with running_user_code(self.text, self.seed, round):
+        with running_user_code(self.reference, self.seed, round):
             values = np.asarray(self.inner.cohort(round))
         ids = np.unique(values)
         if values.ndim != 1 or (values.size and values.dtype.kind not in "iu"):
@@ -52,7 +52,7 @@ class CustomProcess:
     @property
     def probabilities(self) -> Vector | None:
         """Each client's participation probability, or None if the user's process does not provide it."""
-        with running_user_code(self.text):
+        with running_user_code(self.reference):
             reported = getattr(self.inner, "probabilities", None)
             values = None if reported is None else np.asarray(reported, dtype=np.float64)
         if values is not None and (values.shape != (self.num_clients,) or not ((values > 0) & (values <= 1)).all()):
@@ -72,7 +72,7 @@ class CustomProcess:
         """Return each client's participation probability in one round, or None if the user's process lacks it."""
         if not self._has_expected_method:
             return self.probabilities if self.period == 1 else None
-        with running_user_code(self.text, self.seed, round):
+        with running_user_code(self.reference, self.seed, round):
             value = self.inner.expected(round)
             values = None if value is None else np.asarray(value, dtype=np.float64)
         if values is not None and (values.shape != (self.num_clients,) or not ((values >= 0) & (values <= 1)).all()):
@@ -84,7 +84,7 @@ class CustomProcess:
         return callable(getattr(self.inner, "expected", None))
 
     def _build_error(self, text: str) -> PluginError:
-        return PluginError(f"{self.text}: {self.place}: {text}")
+        return PluginError(f"{self.reference}: {self.location}: {text}")
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -113,7 +113,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     location, is_factory = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
 
-    def process(self: Any, world: World) -> CustomProcess:
+    def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
         world = _shorten_seed(world)
         with running_user_code(str(plugin_ref.text), world.seed):
             arguments = dict.fromkeys(world_parameters, world)
@@ -126,7 +126,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     if isinstance(target, type) and issubclass(target, Participation):
         methods = {"process": Participation.process, "bare": _wrap_subclass_builder(target, plugin_ref)}
-        return build_plugin_config(extension_point, plugin_ref, "kind", target, methods=methods, guard=CHECKED)
+        return build_plugin_config(
+            extension_point, plugin_ref, "kind", target, methods=methods, wrapped_methods=GUARDED_METHODS
+        )
     return build_plugin_config(
         extension_point,
         plugin_ref,
@@ -134,20 +136,20 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         Participation,
         options=options,
         methods={"bare": process},
-        yields=("modulate", "select"),
+        replaceable_keys=("modulate", "select"),
     )
 
 
-def _shorten_seed(world: World) -> World:
+def _shorten_seed(world: EnvironmentInfo) -> EnvironmentInfo:
     """Reduce the seed to 63 bits for user code, because PyTorch rejects the 128-bit seeds of nested processes."""
     return replace(world, seed=world.seed % 2**63)
 
 
 def _wrap_subclass_builder(target: Any, plugin_ref: PluginRef) -> Any:
-    user_method = target.bare if target.process is Participation.process else target.process
+    user_method = target.build_base_process if target.process is Participation.process else target.process
     build, location = wrap_user_method(user_method, str(plugin_ref.text)), plugin_ref.location
 
-    def process(self: Any, world: World) -> CustomProcess:
+    def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
         world = _shorten_seed(world)
         return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), location, world.seed)
 

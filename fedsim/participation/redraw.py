@@ -12,12 +12,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import digest
-from fedsim.graphs.topology import Edges
-from fedsim.participation.config import Participation, build_part_world
-from fedsim.participation.distributions import Law, resolve
+from fedsim.core.rng import derive_key
+from fedsim.graphs.topology import EdgeList
+from fedsim.participation.config import Participation, build_child_environment
+from fedsim.participation.distributions import ProbabilityDistribution, resolve_probabilities
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -30,11 +30,13 @@ from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.processes.walk import Walk
 
-REFUSED = (Schedule, Trace)
+FIXED_SCHEDULE_TYPES = (Schedule, Trace)
 """The participation processes that replay fixed data, so that their cohorts cannot be resampled."""
 
 
-def make_cohort_sampler(config: Participation, world: World, faults: Faults | None = None) -> Callable[[int, int], Ids]:
+def make_cohort_sampler(
+    config: Participation, world: EnvironmentInfo, faults: Faults | None = None
+) -> Callable[[int, int], Ids]:
     """Return a function that resamples the participants of a round: (round, sample index) -> client IDs.
 
     Clients with an injected fault are left out.
@@ -47,15 +49,15 @@ def make_cohort_sampler(config: Participation, world: World, faults: Faults | No
     fixed_config = fix_one_time_draws(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
-        seed = digest(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
+        seed = derive_key(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
         participants = fixed_config.process(replace(world, seed=seed)).cohort(round)
-        return participants if faults is None else faults.spared(seed, round, participants)
+        return participants if faults is None else faults.remove_failed_clients(seed, round, participants)
 
     return cohort
 
 
 def _reject_fixed_schedules(config: Participation) -> None:
-    if isinstance(config, REFUSED):
+    if isinstance(config, FIXED_SCHEDULE_TYPES):
         raise ScenarioError(
             f"probe: needs random participation, but kind: {config.kind} is fixed; use a random kind such as bernoulli"
         )
@@ -64,48 +66,52 @@ def _reject_fixed_schedules(config: Participation) -> None:
             _reject_fixed_schedules(part)
 
 
-def fix_one_time_draws(config: Participation, world: World, *, chained: bool = False) -> Participation:
+def fix_one_time_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
     """Return a participation config with fixed probabilities and graphs, so that a new seed changes only the cohorts.
 
     Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
     """
     if isinstance(config, Markov):
-        listed = tuple(resolve(config.probabilities, world).tolist())
+        listed = tuple(resolve_probabilities(config.probabilities, world).tolist())
         if chained:
             return replace(config, probabilities=listed)
         return Bernoulli(probabilities=listed, modulate=config.modulate, select=config.select)
     if isinstance(config, Bernoulli | Cyclic):  # `phase: turns` accepts a number but not a list
-        drawn = isinstance(config.probabilities, Law)
-        return replace(config, probabilities=tuple(resolve(config.probabilities, world).tolist())) if drawn else config
+        drawn = isinstance(config.probabilities, ProbabilityDistribution)
+        return (
+            replace(config, probabilities=tuple(resolve_probabilities(config.probabilities, world).tolist()))
+            if drawn
+            else config
+        )
     if isinstance(config, Separation):
-        return replace(config, of=fix_one_time_draws(config.of, build_part_world(world, 0), chained=True))
+        return replace(config, of=fix_one_time_draws(config.of, build_child_environment(world, 0), chained=True))
     if isinstance(config, Walk):
-        graph = config.topology.graph(world, 0)
+        graph = config.topology.get_graph(world, 0)
         once = graph.receivers < graph.senders
         pairs = np.stack([graph.receivers[once], graph.senders[once]], axis=1).tolist()
-        return replace(config, topology=Edges(pairs=tuple(map(tuple, pairs))))
+        return replace(config, topology=EdgeList(pairs=tuple(map(tuple, pairs))))
     if isinstance(config, Groups):
-        inner = config.inner(world)
+        inner = config.build_child_environments(world)
         parts = (
             fix_one_time_draws(group.process, w, chained=chained) for group, w in zip(config.groups, inner, strict=True)
         )
         groups = (replace(group, process=part) for group, part in zip(config.groups, parts, strict=True))
         return replace(config, groups=tuple(groups))
     if isinstance(config, AllOf):
-        inner = config.inner(world)
+        inner = config.build_child_environments(world)
         parts = (fix_one_time_draws(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True))
         return replace(config, processes=tuple(parts))
     return config
 
 
-def get_independent_probabilities(config: Participation, world: World) -> Vector | None:
+def get_independent_probabilities(config: Participation, world: EnvironmentInfo) -> Vector | None:
     """Return each client's participation probability if clients take part independently of each other, else None."""
-    if config.modified:
+    if config.has_modifiers:
         return None
     if isinstance(config, Full):
         return np.ones(world.num_clients)
     if isinstance(config, Bernoulli | Markov):
-        return resolve(config.probabilities, world)
+        return resolve_probabilities(config.probabilities, world)
     return None
 
 
@@ -117,7 +123,7 @@ def is_independent_bernoulli(config: Participation) -> bool:
     >>> is_independent_bernoulli(AllOf(processes=(Full(), Markov(probabilities=0.5))))
     False
     """
-    if config.modified:
+    if config.has_modifiers:
         return False
     if isinstance(config, AllOf):
         return all(map(is_independent_bernoulli, config.processes))

@@ -11,15 +11,15 @@ from math import lcm, prod
 
 import numpy as np
 
-from fedsim.core import Process
+from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 
-LONGEST, MOST = 100_000, 200_000_000
+MAX_PERIOD, MAX_CLIENT_ROUNDS = 100_000, 200_000_000
 """The limits on rounds, and on rounds times clients, for averaging participation probabilities over a period. They keep
 the computation under about 20 seconds."""
 
 
-def get_period(process: Process) -> int | None:
+def get_period(process: ParticipationProcess) -> int | None:
     """Return the number of rounds after which a process's participation probabilities repeat, or None if unknown."""
     period: int | None = getattr(process, "period", None)
     return period
@@ -31,7 +31,7 @@ def compute_common_period(periods: list[int | None]) -> int | None:
     return lcm(*known) if len(known) == len(periods) else None
 
 
-def get_round_probabilities(process: Process, round: int) -> Vector | None:
+def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector | None:
     """Return each client's participation probability in one round, or None if it is unknown."""
     method = getattr(process, "expected", None)
     if method is None:
@@ -60,14 +60,14 @@ def are_periods_independent(periods: list[int | None]) -> bool:
     return lcm(*known) == prod(known)
 
 
-def compute_mean_probabilities(process: Process, closed_form: Vector | None = None) -> Vector | None:
+def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vector | None = None) -> Vector | None:
     """Average each client's participation probability over one period. Return None if it is unknown or too slow.
 
     `closed_form` is the exact result for uncorrelated factors. It is used wherever it agrees with the average, because
     it has no rounding error.
     """
     rounds = get_period(process)
-    if rounds is None or rounds > LONGEST or rounds * process.num_clients > MOST:
+    if rounds is None or rounds > MAX_PERIOD or rounds * process.num_clients > MAX_CLIENT_ROUNDS:
         return None
     total = np.zeros(process.num_clients)
     for round in range(1, rounds + 1):

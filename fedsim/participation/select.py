@@ -9,14 +9,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core import Process, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import digest, uniforms
+from fedsim.core.rng import derive_key, draw_uniforms
 from fedsim.participation import rhythm
 
 
 @dataclass(frozen=True, kw_only=True)
-class Select:
+class ClientSelection:
     """Client sampling: in each round, the server picks a fixed number of the available clients.
 
     With `cyclic`, this is the cyclic client participation of Cho et al., "On the convergence of federated averaging
@@ -29,7 +29,7 @@ class Select:
     how: Literal["uniform"] = "uniform"
     """The sampling method. With `uniform`, every subset of the available clients is equally likely."""
 
-    def over(self, process: Process, world: World) -> SelectedProcess:
+    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> SelectedProcess:
         """Wrap a participation process so that the server samples `size` of its available clients in each round."""
         return SelectedProcess(world.seed, process, self.size)
 
@@ -38,7 +38,7 @@ def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: in
     """Return a seeded uniform sample of `size` client IDs in ascending order, or all IDs if there are no more."""
     if len(available) <= size:
         return available
-    numbers = uniforms(digest(seed, purpose, round), available)
+    numbers = draw_uniforms(derive_key(seed, purpose, round), available)
     return np.sort(available[np.argsort(numbers, kind="stable")[:size]])
 
 
@@ -50,7 +50,7 @@ class SelectedProcess:
     """
 
     seed: int
-    inner: Process
+    inner: ParticipationProcess
     size: int
 
     @property

@@ -12,26 +12,26 @@ from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core.config.tagged import Tagged
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 
 Positive = Annotated[float, Gt(0)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class SpeedLaw(ABC):
+class SpeedDistribution(ABC):
     """Base class for distributions of client speeds. A subclass sets `law` to its name in a scenario."""
 
     @abstractmethod
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
         """Return one positive speed per client. Adding a client must not change the speeds of the others."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for options of the speed distribution that contradict each other."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
-class LogNormal(SpeedLaw):
+class LogNormalSpeeds(SpeedDistribution):
     """Log-normal speeds, median * exp(sigma z) with z ~ N(0, 1): a few devices are much faster or much slower."""
 
     law: Literal["lognormal"] = "lognormal"
@@ -46,7 +46,7 @@ class LogNormal(SpeedLaw):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TwoSpeeds(SpeedLaw):
+class TwoSpeeds(SpeedDistribution):
     """Two speeds: the first `share` of the clients get `high`, and the others get `low`."""
 
     law: Literal["two_level"] = "two_level"
@@ -63,7 +63,7 @@ class TwoSpeeds(SpeedLaw):
 
 
 @dataclass(frozen=True, kw_only=True)
-class UniformSpeeds(SpeedLaw):
+class UniformSpeeds(SpeedDistribution):
     """Each client's speed is drawn independently and uniformly between `low` and `high`."""
 
     law: Literal["uniform"] = "uniform"
@@ -76,7 +76,7 @@ class UniformSpeeds(SpeedLaw):
         """Draw each client's speed uniformly between `low` and `high`."""
         return self.low + (self.high - self.low) * rng.random(num_clients)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if `low` exceeds `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
@@ -85,14 +85,14 @@ class UniformSpeeds(SpeedLaw):
 Speeds = (
     Positive
     | Annotated[tuple[Positive, ...], MinLen(1)]
-    | Annotated[LogNormal | TwoSpeeds | UniformSpeeds, Tagged("law")]
+    | Annotated[LogNormalSpeeds | TwoSpeeds | UniformSpeeds, Tagged("law")]
 )
 
 
 def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a device speed is not positive and finite, or its distribution is invalid."""
-    if isinstance(speeds, SpeedLaw):
-        yield from speeds.problems()
+    if isinstance(speeds, SpeedDistribution):
+        yield from speeds.find_problems()
     elif not all(0 < speed < np.inf for speed in np.atleast_1d(np.asarray(speeds, dtype=np.float64))):
         yield "", f"must be positive and finite, got {speeds}"
 
@@ -102,6 +102,6 @@ def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Ve
 
     `name` is the option that holds the speeds. Each option has its own random generator.
     """
-    if isinstance(speeds, SpeedLaw):
-        return np.asarray(speeds.draw(stream(seed, f"devices.{name}"), num_clients), dtype=np.float64)
+    if isinstance(speeds, SpeedDistribution):
+        return np.asarray(speeds.draw(create_generator(seed, f"devices.{name}"), num_clients), dtype=np.float64)
     return np.broadcast_to(np.asarray(speeds, dtype=np.float64), (num_clients,)).copy()

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from fedsim.core import Problem
 from fedsim.core.contracts import Ids, Vector
-from fedsim.tabular.cells import TableCells, matching_columns, read_cells
+from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
 
@@ -19,38 +19,38 @@ Mask = npt.NDArray[np.bool_]
 
 
 @dataclass(frozen=True, eq=False)
-class CsvTable:
+class NumericTable:
     """A table of numbers read from a file, with the line number of each row for error messages.
 
     Attributes
     ----------
     columns : the columns by name, without the rows that could not be read.
     lines : the line of each row in the file.
-    unread : the problems of the rows that could not be read.
+    parse_problems : the problems of the rows that could not be read.
     """
 
     path: Path
     columns: dict[str, Vector]
     lines: Ids
-    unread: tuple[Problem, ...] = ()
+    parse_problems: tuple[Problem, ...] = ()
 
     def __len__(self) -> int:
         return len(self.lines)
 
-    def report_rows(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
+    def build_row_problems(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
         """Return an error for column `key` in each row that a mask marks. `message` maps a row index to its text."""
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
     def raise_problems(self, problems: list[Problem]) -> None:
         """Raise a ScenarioError with the given errors and those of the unparsable rows, if there are any."""
-        raise_problems(self.path, [*self.unread, *problems])
+        raise_problems(self.path, [*self.parse_problems, *problems])
 
 
-def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> CsvTable:
+def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> NumericTable:
     """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
 
-    Rows with a cell that is not a finite number are left out and kept in `unread`, so that `raise_problems` can report
+    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that `raise_problems` can report
     them together with the caller's own checks.
 
     Raises
@@ -58,7 +58,7 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     ScenarioError : the file cannot be read, lacks a column, has no valid row, or has an ambiguous decimal mark.
     """
     cells = read_cells(path, names)
-    matches = [matching_columns(cells.names, name) for name in names]
+    matches = [find_matching_columns(cells.names, name) for name in names]
     if any(len(indices) != 1 for indices in matches):
         message = f"the header must have the columns {','.join(names)}, got {','.join(cells.names)[:200]!r}"
         raise ReadError(path, message, cells.header_line)
@@ -74,7 +74,7 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     problems = [] if valid.all() else _describe_invalid_rows(cells, column_indices, columns, ragged)
     if not valid.any():
         raise_problems(path, problems)
-    return CsvTable(
+    return NumericTable(
         path, {name: values[valid] for name, values in columns.items()}, cells.lines[valid], tuple(problems)
     )
 
@@ -97,9 +97,9 @@ def _describe_invalid_rows(
     return problems
 
 
-def unknown_clients(table: CsvTable, num_clients: int) -> list[Problem]:
+def find_unknown_clients(table: NumericTable, num_clients: int) -> list[Problem]:
     """Return an error for each table row whose `client` column is not a valid client ID."""
     clients = table.columns["client"]
     wrong = (clients != np.floor(clients)) | (clients < 0) | (clients >= num_clients)
     allowed = f"clients are numbered 0 to {num_clients - 1}"
-    return table.report_rows(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")
+    return table.build_row_problems(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")

@@ -24,7 +24,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core.client_hooks import LocalStep, Rows
 from fedsim.core.contracts import Parameters
-from fedsim.core.local_work import Counts, LocalWork
+from fedsim.core.local_work import Counts, LocalTrainingConfig
 from fedsim.core.personal import PersonalLane, PersonalMethod
 
 
@@ -55,11 +55,11 @@ class Apfl(PersonalMethod):
 
         lane.train(on_step=update_personal)
 
-    def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
+    def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return the model to evaluate: alpha times the personal model plus (1 - alpha) times the global model."""
         mixture: Rows = state["alpha"] * state["v"] + (1 - state["alpha"]) * params
         return mixture
 
-    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+    def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round: two for each local step."""
-        return 2 * work.steps(counts)
+        return 2 * work.count_steps(counts)

@@ -21,8 +21,8 @@ from annotated_types import Ge
 
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Parameters
-from fedsim.core.local_work import Counts, LocalWork
-from fedsim.core.personal import PersonalLane, PersonalMethod, with_length
+from fedsim.core.local_work import Counts, LocalTrainingConfig
+from fedsim.core.personal import PersonalLane, PersonalMethod, with_training_length
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +37,7 @@ class Ditto(PersonalMethod):
     steps: Annotated[int, Ge(1)] | None = None
     """Steps in which the personal model trains, instead of `epochs`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject setting both `epochs` and `steps`."""
         if self.epochs is not None and self.steps is not None:
             yield "steps", "give epochs or steps, not both"
@@ -53,10 +53,10 @@ class Ditto(PersonalMethod):
         )
         lane.train()
 
-    def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
+    def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return the clients' personal models, which are the ones evaluated."""
         return state["v"]
 
-    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+    def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round, for the personal and the global model."""
-        return with_length(work, self.epochs, self.steps).steps(counts) + work.steps(counts)
+        return with_training_length(work, self.epochs, self.steps).count_steps(counts) + work.count_steps(counts)

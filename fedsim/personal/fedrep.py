@@ -20,8 +20,8 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge
 
-from fedsim.core.local_work import Counts, LocalWork
-from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, with_length
+from fedsim.core.local_work import Counts, LocalTrainingConfig
+from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, with_training_length
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +34,7 @@ class FedRep(PersonalMethod):
     head_steps: Annotated[int, Ge(1)] | None = None
     """Steps in which the head trains, instead of `head_epochs`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject setting both `head_epochs` and `head_steps`."""
         if self.head_epochs is not None and self.head_steps is not None:
             yield "head_steps", "give head_epochs or head_steps, not both"
@@ -48,6 +48,8 @@ class FedRep(PersonalMethod):
         lane.train("private", epochs=self.head_epochs, steps=self.head_steps, batches="head")
         lane.train("shared")
 
-    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+    def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round, for training the head and the body."""
-        return with_length(work, self.head_epochs, self.head_steps).steps(counts) + work.steps(counts)
+        return with_training_length(work, self.head_epochs, self.head_steps).count_steps(counts) + work.count_steps(
+            counts
+        )

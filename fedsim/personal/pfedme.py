@@ -23,7 +23,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.client_hooks import LocalStep, Rows
 from fedsim.core.contracts import Parameters
-from fedsim.core.local_work import Counts, LocalWork
+from fedsim.core.local_work import Counts, LocalTrainingConfig
 from fedsim.core.personal import PersonalLane, PersonalMethod
 
 
@@ -61,10 +61,10 @@ class PFedMe(PersonalMethod):
 
         lane.train(on_step=compute_envelope_gradient)
 
-    def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
+    def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return the clients' personal models, which are the ones evaluated."""
         return state["v"]
 
-    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+    def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round: `inner_steps` for each local step."""
-        return self.inner_steps * work.steps(counts)
+        return self.inner_steps * work.count_steps(counts)

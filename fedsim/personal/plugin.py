@@ -6,16 +6,18 @@ from fedsim.core.personal import PersonalMethod
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-CALLED = ("problems", "select_private", "start")
+GUARDED_METHODS = ("problems", "select_private", "start")
 """The methods that run while a scenario is read or built. Their errors are reported with the user's file and line."""
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's personalization class, and return its config class for `personal: {method: ...}`."""
     cls = check_subclass(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
-    return build_plugin_config(extension_point, plugin_ref, "method", cls, guard=CALLED)
+    return build_plugin_config(extension_point, plugin_ref, "method", cls, wrapped_methods=GUARDED_METHODS)
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.personal", "a personalization method: a frozen dataclass derived from fedsim.core.PersonalMethod", config
+    "fedsim.personal",
+    "a personalization method: a frozen dataclass derived from fedsim.core.PersonalMethod",
+    build_config_class,
 )

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from fedsim.core.client_work import ARGUMENTS, CLIENT, SHARED, ClientWork
+from fedsim.core.client_work import CLIENT_ARGUMENT, SHARED_ARGUMENT, TRAIN_ARGUMENTS, TrainingMethod
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -21,8 +21,11 @@ def find_optional_arguments(train: Callable[..., object], *, unbound: bool = Fal
     """Return which of `shared` and `client` a user's `train` method accepts. `unbound` means that it has `self`."""
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]
-    further = names[len(ARGUMENTS) + unbound :]
-    return [*([SHARED] if SHARED in names else []), *([CLIENT] if CLIENT in further else [])]
+    further = names[len(TRAIN_ARGUMENTS) + unbound :]
+    return [
+        *([SHARED_ARGUMENT] if SHARED_ARGUMENT in names else []),
+        *([CLIENT_ARGUMENT] if CLIENT_ARGUMENT in further else []),
+    ]
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -34,10 +37,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     optional = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
     try:
         # None for self, where the function is not bound yet
-        signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **optional)
+        signature.bind(*([None] if isinstance(target, type) else []), *TRAIN_ARGUMENTS, **optional)
     except TypeError:
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"defines train{signature}, but fedsim calls it with ({', '.join(ARGUMENTS)})"
+            extension_point,
+            plugin_ref,
+            f"defines train{signature}, but fedsim calls it with ({', '.join(TRAIN_ARGUMENTS)})",
         ) from None
     options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
 
@@ -47,10 +52,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     methods = {"build": build, "restores": callable(getattr(target, "restore", None))}
     methods["personalizes"] = callable(getattr(target, "personalize", None))
-    return build_plugin_config(extension_point, plugin_ref, "name", ClientWork, options=options, methods=methods)
+    return build_plugin_config(extension_point, plugin_ref, "name", TrainingMethod, options=options, methods=methods)
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.client_work", f"local training: a class with train({', '.join(ARGUMENTS)})", build_config_class
+    "fedsim.client_work", f"local training: a class with train({', '.join(TRAIN_ARGUMENTS)})", build_config_class
 )
 """The extension point for `client.work`."""

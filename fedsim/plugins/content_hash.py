@@ -11,40 +11,40 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.plugins.dataset_cache import CachedItems, cache_items, get_cached_items, summing_loaded_sizes
-from fedsim.plugins.object_hash import hash_object_contents, holds_generator
-from fedsim.plugins.randomness import generator_states, seeded_from_key
+from fedsim.plugins.object_hash import has_random_generator, hash_object_contents
+from fedsim.plugins.randomness import get_generator_states, seeding_global_generators
 
 SAMPLED_ITEMS = 16
 """How many items of a lazy dataset are hashed."""
 
 
-def is_frame(value: Any) -> bool:
+def is_dataframe(value: Any) -> bool:
     """Return whether a value is a pandas DataFrame, without importing pandas."""
     return _get_library_name(value) == "pandas" and hasattr(value, "columns")
 
 
-def is_hub(value: Any) -> bool:
+def is_huggingface_dataset(value: Any) -> bool:
     """Return whether a value is a Dataset of Hugging Face's `datasets`."""
     return _get_library_name(value) == "datasets" and hasattr(value, "column_names") and hasattr(value, "with_format")
 
 
 def is_array(value: Any) -> bool:
     """Return whether a value is a NumPy array, a PyTorch tensor or a pandas Series."""
-    column = _get_library_name(value) == "pandas" and hasattr(value, "to_numpy") and not is_frame(value)
+    column = _get_library_name(value) == "pandas" and hasattr(value, "to_numpy") and not is_dataframe(value)
     return isinstance(value, np.ndarray) or column or (hasattr(value, "detach") and hasattr(value, "numpy"))
 
 
-def is_items(value: Any) -> bool:
+def is_map_style_dataset(value: Any) -> bool:
     """Return whether a value is a map-style dataset, with `__len__` and `__getitem__`."""
     is_built_in = isinstance(value, type | str | bytes | list | tuple | Mapping)
-    return not (is_built_in or is_array(value) or is_frame(value)) and all(
+    return not (is_built_in or is_array(value) or is_dataframe(value)) and all(
         hasattr(value, name) for name in ("__len__", "__getitem__")
     )
 
 
 def is_dataset(value: Any) -> bool:
     """Return whether a value is a table or a dataset of any supported library."""
-    return is_frame(value) or is_hub(value) or is_items(value)
+    return is_dataframe(value) or is_huggingface_dataset(value) or is_map_style_dataset(value)
 
 
 def as_array(value: Any) -> npt.NDArray[Any]:
@@ -60,13 +60,13 @@ def hash_examples(target: Any) -> str:
     """Return a hash of all examples in a dataset object, or an empty string if it has none that can be hashed."""
     if not (isinstance(target, Mapping | list | tuple) or is_dataset(target)) or not len(target):
         return ""
-    is_cacheable = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
+    is_cacheable = is_map_style_dataset(target) and getattr(type(target), "__hash__", None) == object.__hash__
     if is_cacheable and target in _hash_cache:
         state_hash, digest = _hash_cache[target]
         if state_hash and state_hash == hash_object_contents(target):
             return digest
     hasher = sha256()
-    with seeded_from_key(0), summing_loaded_sizes():  # items may use random transforms
+    with seeding_global_generators(0), summing_loaded_sizes():  # items may use random transforms
         digest = hasher.hexdigest()[:16] if _update_hash(hasher, target) else ""
     if is_cacheable:
         # Hash the object's state last, because the dataset may have cached items in the meantime.
@@ -80,7 +80,7 @@ def hash_example_sample(target: Any) -> str:
     The hash is empty if the value holds no examples or they cannot be hashed.
     """
     hasher = sha256()
-    with seeded_from_key(0):
+    with seeding_global_generators(0):
         sample = _summarize_datasets(target)
         return hasher.hexdigest()[:16] if sample is not target and _update_hash(hasher, sample) else ""
 
@@ -91,7 +91,7 @@ def _summarize_datasets(value: Any) -> Any:
         return {name: _summarize_datasets(part) for name, part in value.items()}
     if isinstance(value, list | tuple):
         return [_summarize_datasets(part) for part in value]
-    if not is_items(value):
+    if not is_map_style_dataset(value):
         return value
     indices = np.linspace(0, len(value) - 1, min(len(value), SAMPLED_ITEMS)).astype(np.int64).tolist()
     return {"length": len(value), "targets": getattr(value, "targets", ()), "items": [value[k] for k in indices]}
@@ -107,9 +107,9 @@ def _update_hash(hasher: Any, value: Any) -> bool:
         return all(isinstance(name, str) for name in value) and all(
             _hash_named_value(hasher, name, value[name]) for name in sorted(value)
         )
-    if is_frame(value):
+    if is_dataframe(value):
         return all(_hash_named_value(hasher, str(name), value[name]) for name in value.columns)
-    if is_items(value):
+    if is_map_style_dataset(value):
         return _hash_items(hasher, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
         hasher.update(f"({len(value)})".encode())
@@ -129,16 +129,18 @@ def _hash_items(hasher: Any, dataset: Any) -> bool:
     if (cached := get_cached_items(dataset)) is not None:
         return all(_update_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
-    pairs = None if hasattr(dataset, "tensors") or holds_generator(dataset) else CachedItems(len(dataset))
-    states = generator_states()
+    pairs = None if hasattr(dataset, "tensors") or has_random_generator(dataset) else CachedItems(len(dataset))
+    states = get_generator_states()
     for index in range(len(dataset)):
         item = dataset[index]
         if not _update_hash(hasher, item):
             return False
-        if pairs is not None and ((index == 0 and generator_states() != states) or not _try_append_pair(pairs, item)):
+        if pairs is not None and (
+            (index == 0 and get_generator_states() != states) or not _try_append_pair(pairs, item)
+        ):
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
-    if pairs is not None and pairs.y and generator_states() == states:
+    if pairs is not None and pairs.y and get_generator_states() == states:
         cache_items(dataset, pairs)
     return True
 

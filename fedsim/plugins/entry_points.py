@@ -9,7 +9,7 @@ from functools import lru_cache
 from importlib import metadata
 
 
-def entry_points(group: str) -> dict[str, metadata.EntryPoint]:
+def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:
     """Return the entry points of a group by name, including those of packages installed since this process started."""
     folders = []
     for folder in sys.path:

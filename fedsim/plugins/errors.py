@@ -9,8 +9,8 @@ from functools import wraps
 from typing import Any
 
 from fedsim.core.errors import FedsimError, NonFiniteError
-from fedsim.plugins.randomness import rejecting_unseeded_generators, seeded_from_key
-from fedsim.plugins.source_files import is_library
+from fedsim.plugins.randomness import rejecting_unseeded_generators, seeding_global_generators
+from fedsim.plugins.source_files import is_library_file
 
 
 class InvalidPluginError(Exception):
@@ -39,11 +39,11 @@ class PluginNonFiniteError(PluginError):
     kind = "non-finite"
 
 
-def place_of_error(error: BaseException) -> str:
+def locate_error(error: BaseException) -> str:
     """Return FILE:LINE of the innermost user code in an error's traceback, or an empty string if there is none."""
-    if isinstance(error, SyntaxError) and error.filename and not is_library(error.filename):
+    if isinstance(error, SyntaxError) and error.filename and not is_library_file(error.filename):
         return f"{error.filename}:{error.lineno or 1}"
-    frames = [f for f in traceback.extract_tb(error.__traceback__) if not is_library(f.filename)]
+    frames = [f for f in traceback.extract_tb(error.__traceback__) if not is_library_file(f.filename)]
     return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
 
 
@@ -53,7 +53,7 @@ def format_error(error: BaseException) -> str:
     >>> format_error(ValueError("no"))
     'ValueError: no'
     """
-    location = place_of_error(error)
+    location = locate_error(error)
     text = error.msg if isinstance(error, SyntaxError) else " ".join(str(error).split())
     summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return f"{location}: {summary}" if location else summary
@@ -67,7 +67,7 @@ def running_user_code(label: str, *key: int) -> Iterator[None]:
     the global generators are seeded with it.
     """
     try:
-        with rejecting_unseeded_generators(), seeded_from_key(*key) if key else nullcontext():
+        with rejecting_unseeded_generators(), seeding_global_generators(*key) if key else nullcontext():
             yield
     except FedsimError:
         raise

@@ -26,17 +26,17 @@ from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, 
 from weakref import WeakValueDictionary
 
 from fedsim.core.config.class_cache import clear_class_caches
-from fedsim.core.config.inputs import InputPath, Reads, placed
-from fedsim.plugins.entry_points import entry_points
+from fedsim.core.config.inputs import InputPath, InputPathMarker, resolve_input_paths
+from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
 from fedsim.plugins.reference import Hashing, PluginRef, PythonObject, is_reference, resolve_object, resolve_reference
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
 """The errors of an annotation that cannot be resolved at run time, such as one imported under TYPE_CHECKING."""
-WORD = Annotated[str, "reference"]
+REFERENCE_FIELD = Annotated[str, "reference"]
 """The type of the key that holds the reference."""
-NAME_OR_PATH = Annotated[str, Reads(or_name=True)]
+NAME_OR_PATH = Annotated[str, InputPathMarker(or_name=True)]
 LISTS = (Sequence, Collection, Iterable, set, frozenset)
 """The types of options that are written as a YAML list."""
 
@@ -48,7 +48,7 @@ class PluginOption:
     name: str
     annotation: Any
     default: Any = field(default_factory=lambda: MISSING)  # a plain MISSING default would make this field required
-    loose: bool = False
+    is_from_kwargs: bool = False
     """Whether the option is passed through `**kwargs`, which receives the section's unknown keys."""
 
 
@@ -63,7 +63,7 @@ class PluginConfig:
     def options(self) -> dict[str, Any]:
         """Return the plugin's options by name, with paths resolved from the scenario's folder."""
         return {
-            option.name: placed(getattr(self, option.name), option.annotation, self.plugin_ref.folder)
+            option.name: resolve_input_paths(getattr(self, option.name), option.annotation, self.plugin_ref.folder)
             for option in self.passed
         }
 
@@ -84,7 +84,7 @@ def copy_for_plugin(component: object, value: T) -> T:
 
 
 def _rebuild_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
-    return extension_point.config_of(plugin_ref)(**values)
+    return extension_point.get_config_class(plugin_ref)(**values)
 
 
 def _no_keys(value: Any) -> Collection[str]:
@@ -106,14 +106,14 @@ class ExtensionPoint:
     """
 
     group: str
-    what: str
-    config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
-    takes: Callable[[Any], bool] | None = field(default=None, repr=False)
-    beside: Callable[[Any], Collection[str]] = field(default=_no_keys, repr=False)
+    description: str
+    build_config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
+    accepts_value: Callable[[Any], bool] | None = field(default=None, repr=False)
+    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_no_keys, repr=False)
 
     def list_installed_names(self) -> Collection[str]:
         """Return the plugin names that installed packages have registered for this extension point."""
-        return entry_points(self.group)
+        return find_entry_points(self.group)
 
     def is_plugin_name(self, name: Any) -> bool:
         """Return whether a name that is not a built-in refers to a plugin."""
@@ -121,7 +121,7 @@ class ExtensionPoint:
             isinstance(name, str) and (is_reference(name) or name in self.list_installed_names())
         )
 
-    def resolve_config_class(self, word: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
+    def resolve_config_class(self, name: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
         """Load a plugin by its reference or from a Python object, and return the config class generated for it.
 
         `keys` are the other keys of its scenario section. If the object is a dataset, `hashing` says how many of its
@@ -132,16 +132,16 @@ class ExtensionPoint:
         InvalidPluginError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
         plugin_ref = (
-            resolve_object(word.target, None, hashing)
-            if isinstance(word, PythonObject)
-            else resolve_reference(word, folder, self.group)
+            resolve_object(name.target, None, hashing)
+            if isinstance(name, PythonObject)
+            else resolve_reference(name, folder, self.group)
         )
-        return self.config_of(plugin_ref.with_options(tuple(keys), folder))
+        return self.get_config_class(plugin_ref.with_options(tuple(keys), folder))
 
-    def config_of(self, plugin_ref: PluginRef) -> type:
+    def get_config_class(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
         # with **kwargs, the section's keys are its options
-        option_keys = plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
+        option_keys = plugin_ref.option_keys if takes_any_keyword(plugin_ref.target) else ()
         # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(plugin_ref.files.items())
         cache_key = (
@@ -155,7 +155,7 @@ class ExtensionPoint:
         config_class = _config_classes.get(cache_key)
         if config_class is None:
             clear_class_caches()
-            config_class = _config_classes[cache_key] = self.config(self, plugin_ref)
+            config_class = _config_classes[cache_key] = self.build_config(self, plugin_ref)
         return config_class
 
 
@@ -177,7 +177,7 @@ def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef,
     target = plugin_ref.target
     kind = "class" if isinstance(target, type) else "function" if inspect.isroutine(target) else "object"
     subject = f"{plugin_ref.location}: the {kind} {plugin_ref.name or plugin_ref.text}"
-    return InvalidPluginError(f"{subject} {why}" if why else f"must be {extension_point.what}; {subject} is not")
+    return InvalidPluginError(f"{subject} {why}" if why else f"must be {extension_point.description}; {subject} is not")
 
 
 def check_subclass(
@@ -222,8 +222,8 @@ def build_plugin_config(
     *,
     options: Sequence[PluginOption] = (),
     methods: Mapping[str, Any] | None = None,
-    guard: Sequence[str] = (),
-    yields: Collection[str] = (),
+    wrapped_methods: Sequence[str] = (),
+    replaceable_keys: Collection[str] = (),
 ) -> type:
     """Build the config class of a plugin: a subclass of `base` with the plugin's options as fields.
 
@@ -236,9 +236,9 @@ def build_plugin_config(
     replaceable_keys : keys of `base` that a plugin's option of the same name may replace.
     """
     base_keys = {f.name for f in fields(base)} if is_dataclass(base) else set()
-    options = [option for option in options if not (option.loose and option.name in base_keys)]
+    options = [option for option in options if not (option.is_from_kwargs and option.name in base_keys)]
     names = {option.name for option in options}
-    if clashes := sorted(names & (base_keys - {*yields} | {key})):
+    if clashes := sorted(names & (base_keys - {*replaceable_keys} | {key})):
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
@@ -248,7 +248,7 @@ def build_plugin_config(
         raise build_mismatch_error(
             extension_point, plugin_ref, f"has a parameter {clashes[0]!r}, a name that fedsim reserves here; rename it"
         )
-    config_fields: list[Any] = [(key, WORD, field(default=plugin_ref.text))]
+    config_fields: list[Any] = [(key, REFERENCE_FIELD, field(default=plugin_ref.text))]
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
@@ -262,10 +262,10 @@ def build_plugin_config(
     }
     namespace |= {
         "__doc__": _get_own_docstring(plugin_ref.target)
-        or f"{extension_point.what.partition(':')[0].capitalize()} of your own.",
+        or f"{extension_point.description.partition(':')[0].capitalize()} of your own.",
         "__module__": base.__module__,
     }
-    namespace |= {name: wrap_user_method(getattr(base, name), str(plugin_ref.text)) for name in guard}
+    namespace |= {name: wrap_user_method(getattr(base, name), str(plugin_ref.text)) for name in wrapped_methods}
     namespace |= methods or {}
     name = (plugin_ref.name or "Plugin").rpartition(".")[2].strip("<>")
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
@@ -334,11 +334,13 @@ def read_plugin_options(
             default = _get_parameter_default(target, name, parameter)
             annotation = _adapt_type_to_yaml(hints.get(name, Path if isinstance(default, Path) else Any))
             default = default if annotation is Any else _format_default(default)
-            if default is MISSING or is_plain(default):
+            if default is MISSING or is_plain_value(default):
                 options.append(PluginOption(name, annotation, default))
     if has_kwargs:
         known = {option.name for option in options} | {*without}
-        options += [PluginOption(name, Any, loose=True) for name in plugin_ref.given if name not in known]
+        options += [
+            PluginOption(name, Any, is_from_kwargs=True) for name in plugin_ref.option_keys if name not in known
+        ]
     return tuple(options), frozenset(supplied)
 
 
@@ -386,12 +388,12 @@ def _get_parameter_default(target: Any, name: str, parameter: inspect.Parameter)
     return MISSING if parameter.default is parameter.empty else parameter.default
 
 
-def is_plain(value: Any) -> bool:
+def is_plain_value(value: Any) -> bool:
     """Return whether a value can be written in a scenario file: scalars, and lists, mappings and configs of them."""
     if isinstance(value, Mapping):
-        return all(isinstance(key, str) and is_plain(inner) for key, inner in value.items())
+        return all(isinstance(key, str) and is_plain_value(inner) for key, inner in value.items())
     if isinstance(value, list | tuple):
-        return all(map(is_plain, value))
+        return all(map(is_plain_value, value))
     return (
         value is None or type(value) in (bool, int, float, str) or (is_dataclass(value) and not isinstance(value, type))
     )

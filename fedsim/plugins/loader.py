@@ -23,14 +23,14 @@ from typing import Any
 from fedsim.compat import find_module
 from fedsim.plugins.imports import find_imports
 from fedsim.plugins.randomness import rejecting_unseeded_generators
-from fedsim.plugins.source_files import is_installed
+from fedsim.plugins.source_files import is_installed_file
 
 PACKAGE = "fedsim_code"
 """The package under which all of a user's files are imported."""
 
 
 @dataclass(frozen=True)
-class Source:
+class ModuleSource:
     """The source code of one module of user code, in a form that can be sent to another machine.
 
     Attributes
@@ -43,17 +43,17 @@ class Source:
     path: str
     text: bytes
     package: str | None = None
-    beside: str = ""
+    script_package: str = ""
 
 
-Sources = Mapping[str, Source]
+Sources = Mapping[str, ModuleSource]
 """Sources by the full names of their modules."""
 
 
 class _Loader:
     """An import loader for user code, which resolves the module's imports in its own folder first."""
 
-    def __init__(self, name: str, source: Source) -> None:
+    def __init__(self, name: str, source: ModuleSource) -> None:
         self._name, self._source = name, source
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -67,7 +67,7 @@ class _Loader:
             # Separate builtins, so that only these modules get the changed import order.
             module.__dict__["__builtins__"] = {
                 **vars(builtins),
-                "__import__": _make_import_function(root, self._source.beside),
+                "__import__": _make_import_function(root, self._source.script_package),
             }
         exec(self.get_code(self._name), module.__dict__)
 
@@ -89,7 +89,7 @@ class _Finder:
     """Finds the modules under `fedsim_code`, and modules whose sources were received from another machine."""
 
     def __init__(self) -> None:
-        self.received: dict[str, Source] = {}
+        self.received: dict[str, ModuleSource] = {}
         self.roots: dict[str, ModuleFolder] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -103,7 +103,7 @@ class _Finder:
             spec.submodule_search_locations = [source.package]  # becomes the package's `__path__`
         return spec
 
-    def _find_source(self, name: str) -> Source | None:
+    def _find_source(self, name: str) -> ModuleSource | None:
         if name in self.received:
             return self.received[name]
         package, _, rest = name.partition(".")
@@ -111,8 +111,8 @@ class _Finder:
             return None
         root, _, inside = rest.partition(".")
         if not inside:
-            return Source("", b"", package="")
-        return self.roots[root].read(inside) if root in self.roots else None
+            return ModuleSource("", b"", package="")
+        return self.roots[root].read_module(inside) if root in self.roots else None
 
 
 _finder = _Finder()
@@ -194,12 +194,12 @@ class ModuleFolder:
     ----------
     path : the folder.
     prefix : the private package name that is put before the modules' names. Empty for an ordinary import.
-    beside : the subpackage whose modules can be imported by bare name, as from a script in it; or empty.
+    script_package : the subpackage whose modules can be imported by bare name, as from a script in it; or empty.
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
-        self.path, self.prefix, self.beside = path, prefix, beside
-        self.loaded: dict[str, Source] = {}
+        self.path, self.prefix, self.script_package = path, prefix, beside
+        self.loaded: dict[str, ModuleSource] = {}
 
     def get_full_name(self, dotted: str) -> str:
         """Return the name under which a module of this folder appears in `sys.modules`."""
@@ -219,8 +219,13 @@ class ModuleFolder:
 
     def resolve_bare_name(self, top_name: str) -> str | None:
         """Return the dotted name of the module in this folder that `import <top_name>` refers to, or None."""
-        sibling = f"{self.beside}.{top_name}"
-        if self.beside and top_name != "fedsim" and self._contains(sibling, top_name) and not _is_installed(top_name):
+        sibling = f"{self.script_package}.{top_name}"
+        if (
+            self.script_package
+            and top_name != "fedsim"
+            and self._contains(sibling, top_name)
+            and not _is_installed(top_name)
+        ):
             return sibling
         return top_name if self.has_module(top_name) else None
 
@@ -229,19 +234,19 @@ class ModuleFolder:
         base = os.path.join(self.path, *dotted.split("."))
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
-    def read(self, dotted: str) -> Source | None:
+    def read_module(self, dotted: str) -> ModuleSource | None:
         """Read a module's source, and record it to detect later edits. Return None if there is no such module."""
         source = self._read_source(dotted)
         if source is not None and source.path:
             self.loaded[dotted] = source
         return source
 
-    def _read_source(self, dotted: str) -> Source | None:
+    def _read_source(self, dotted: str) -> ModuleSource | None:
         file, base = self.find_file(dotted), os.path.join(self.path, *dotted.split("."))
         if file is None:
-            return Source("", b"", base) if os.path.isdir(base) else None
+            return ModuleSource("", b"", base) if os.path.isdir(base) else None
         with open(file, "rb") as stream:
-            return Source(file, stream.read(), None if file == f"{base}.py" else base, self.beside)
+            return ModuleSource(file, stream.read(), None if file == f"{base}.py" else base, self.script_package)
 
     def has_changed(self) -> bool:
         """Return whether any imported file has changed since it was imported."""
@@ -251,12 +256,12 @@ class ModuleFolder:
         """Return the files that have changed since they were imported."""
         return [source.path for source in self.loaded.values() if not _is_source_unchanged(source)]
 
-    def collect_sources(self, dotted: str) -> dict[str, Source]:
+    def collect_sources(self, dotted: str) -> dict[str, ModuleSource]:
         """Return the source code of a module and of all modules that it imports from this folder, by name.
 
         The imports are found by parsing, also inside functions. Nothing is executed.
         """
-        sources: dict[str, Source] = {}
+        sources: dict[str, ModuleSource] = {}
         waiting = [*_list_module_and_parents(dotted)]
         while waiting:
             name = waiting.pop()
@@ -267,7 +272,7 @@ class ModuleFolder:
                 ]
         return dict(sorted(sources.items()))
 
-    def _find_local_imports(self, source: Source, dotted: str) -> list[str]:
+    def _find_local_imports(self, source: ModuleSource, dotted: str) -> list[str]:
         """Return the modules of this folder that a module imports, as dotted names relative to the folder."""
         modules = []
         for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
@@ -315,10 +320,10 @@ def _is_installed(top_name: str) -> bool:
     except (ImportError, ValueError):
         return False
     paths = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
-    return any(is_installed(path) for path in paths if path)
+    return any(is_installed_file(path) for path in paths if path)
 
 
-def _is_source_unchanged(source: Source) -> bool:
+def _is_source_unchanged(source: ModuleSource) -> bool:
     try:
         with open(source.path, "rb") as stream:
             return stream.read() == source.text
@@ -391,7 +396,7 @@ def register_received_sources(sources: Sources) -> None:
         if name in _finder.received or locate_user_module(name) is not None or name.partition(".")[0] not in missing:
             continue
         _finder.received |= {
-            parent: Source("", b"", package="")
+            parent: ModuleSource("", b"", package="")
             for parent in _list_module_and_parents(name)[:-1]
             if parent not in sources
         }

@@ -30,7 +30,7 @@ def hash_object_contents(target: Any) -> str:
     return writer.sum.hexdigest()
 
 
-def holds_generator(target: Any) -> bool:
+def has_random_generator(target: Any) -> bool:
     """Return whether an object holds a random generator of Python, NumPy or PyTorch, or cannot be inspected."""
     finder = _GeneratorFinder(_HashingWriter(), protocol=PROTOCOL)
     try:

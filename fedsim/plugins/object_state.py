@@ -22,7 +22,7 @@ from zlib import crc32
 
 import numpy as np
 
-from fedsim.plugins.source_files import is_library
+from fedsim.plugins.source_files import is_library_file
 
 MAX_HASHED_BYTES = 1 << 20
 """If a value takes more bytes than this, not counting its arrays, only its length and its beginning are hashed."""
@@ -70,7 +70,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
     waiting, seen = [first], set()
     while waiting:
         name = waiting.pop()
-        if not name or name in seen or is_library(file := _get_module_file(name)):
+        if not name or name in seen or is_library_file(file := _get_module_file(name)):
             continue
         seen.add(name)
         variables = dict(vars(sys.modules[name]))
@@ -83,7 +83,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
                 f"{space}{key}": value
                 for space, names in ({"": variables} | spaces).items()
                 for key, value in names.items()
-                if not key.startswith("__") and (is_data(value) or is_own(value))
+                if not key.startswith("__") and (is_data_value(value) or is_user_object(value))
             },
         )
         waiting += [
@@ -93,7 +93,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
         ]
 
 
-def is_data(value: Any) -> bool:
+def is_data_value(value: Any) -> bool:
     """Return whether a value is a built-in value or container, an array, an `nn.Module` or a random generator."""
     if isinstance(value, (*PLAIN, np.ndarray, np.generic, np.random.Generator, Random)):
         return True
@@ -101,9 +101,9 @@ def is_data(value: Any) -> bool:
     return torch is not None and isinstance(value, torch.Tensor | torch.nn.Module | torch.Generator)
 
 
-def is_own(value: Any) -> bool:
+def is_user_object(value: Any) -> bool:
     """Return whether a value's class is defined in user code."""
-    return not is_library(_get_module_file(type(value).__module__))
+    return not is_library_file(_get_module_file(type(value).__module__))
 
 
 def _get_module_file(module: str) -> str:

@@ -24,7 +24,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.plugins.source_files import is_library
+from fedsim.plugins.source_files import is_library_file
 
 ENTROPY = "randbits"
 """The function through which NumPy's generators get entropy from the operating system."""
@@ -55,7 +55,7 @@ def rejecting_unseeded_generators() -> Iterator[None]:
 
 
 @contextmanager
-def borrowed_generators() -> Iterator[None]:
+def restoring_global_generators() -> Iterator[None]:
     """Restore the global generators of `random`, NumPy and PyTorch (if it is loaded) after this block.
 
     The block holds a lock, because the generators belong to the process and another thread may be evaluating.
@@ -74,10 +74,10 @@ def borrowed_generators() -> Iterator[None]:
 
 
 @contextmanager
-def seeded_from_key(*key: int) -> Iterator[None]:
+def seeding_global_generators(*key: int) -> Iterator[None]:
     """Seed the global random generators from some integers inside this block, and restore them afterward."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
-    with borrowed_generators():
+    with restoring_global_generators():
         seed_generators(number)
         yield
 
@@ -93,7 +93,7 @@ def seed_generators(number: int) -> None:
         generator.manual_seed(number)
 
 
-def generator_states() -> tuple[Any, ...]:
+def get_generator_states() -> tuple[Any, ...]:
     """Return the states of the global generators. Comparing two results shows whether code drew random numbers."""
     legacy: Any = np.random.get_state()  # noqa: NPY002
     generator = getattr(sys.modules.get("torch"), "default_generator", None)
@@ -101,7 +101,7 @@ def generator_states() -> tuple[Any, ...]:
     return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
 
 
-def generators_in_use() -> bool:
+def holds_generator_lock() -> bool:
     """Return whether this thread holds the lock on the global random generators, so that other threads must wait."""
     return bool(_generator_lock._is_owned())  # type: ignore[attr-defined]
 
@@ -147,7 +147,7 @@ def _is_unseeded_user_code(frame: FrameType) -> bool:
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back
     file = frame.f_code.co_filename
-    if is_library(file):
+    if is_library_file(file):
         return False
     call: Any = inspect.getframeinfo(frame).positions
     text = ast.get_source_segment("".join(linecache.getlines(file)), call) or ""

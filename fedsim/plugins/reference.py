@@ -18,13 +18,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 from fedsim.plugins.content_hash import hash_example_sample, hash_examples
-from fedsim.plugins.entry_points import entry_points
+from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import (
     ModuleFolder,
-    Source,
+    ModuleSource,
     find_import_root,
     import_from_folder,
     is_importable,
@@ -33,13 +33,13 @@ from fedsim.plugins.loader import (
     open_folder_for_file,
     register_received_sources,
 )
-from fedsim.plugins.source_files import is_installed
+from fedsim.plugins.source_files import is_installed_file
 from fedsim.plugins.stale_modules import find_edited_files
 from fedsim.plugins.suggestions import did_you_mean
 
-OBJECT = "object"
+OBJECT_PREFIX = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""
-HASHED, SAMPLED = f"{OBJECT}:arrays-", f"{OBJECT}:lazy-"
+HASHED_PREFIX, SAMPLED_PREFIX = f"{OBJECT_PREFIX}:arrays-", f"{OBJECT_PREFIX}:lazy-"
 """The prefixes of references to in-memory datasets. A hash of all examples, or of a sample, follows the prefix."""
 Hashing = Literal["all", "sample", "none"]
 """How many examples of a dataset object are read to compute its hash."""
@@ -56,22 +56,22 @@ class PythonObject:
         return f"the class {owner.__qualname__}" if isinstance(self.target, type) else str(owner.__qualname__)
 
 
-class ObjectText(str):
+class ObjectReference(str):
     """A plugin reference string that also holds the Python object that it names. Only the string is saved in files."""
 
     __slots__ = ("target",)
     target: Any
 
     @classmethod
-    def of(cls, text: str, target: Any) -> ObjectText:
+    def from_object(cls, text: str, target: Any) -> ObjectReference:
         """Create a reference string that carries a Python object."""
         reference = cls(text)
         reference.target = target
         return reference
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if self.startswith(f"{OBJECT}:"):
-            return ObjectText.of, (str(self), self.target)
+        if self.startswith(f"{OBJECT_PREFIX}:"):
+            return ObjectReference.from_object, (str(self), self.target)
         return str, (str(self),)
 
 
@@ -96,20 +96,20 @@ class PluginRef:
     files: Mapping[str, Path] = field(default_factory=dict)
     module: str = ""
     name: str = ""
-    given: tuple[str, ...] = ()
-    home: ModuleFolder | None = None
-    content: bool = False
+    option_keys: tuple[str, ...] = ()
+    import_folder: ModuleFolder | None = None
+    has_content_hash: bool = False
     folder: str = "."
 
     @property
     def is_hashed(self) -> bool:
         """Whether the plugin's source or contents are part of the run's hash."""
-        return self.content or not self.must_be_sent
+        return self.has_content_hash or not self.must_be_sent
 
     @property
     def must_be_sent(self) -> bool:
         """Whether the plugin is an in-memory object without a source file. Resuming then needs that object again."""
-        return str(self.text).startswith(f"{OBJECT}:")
+        return str(self.text).startswith(f"{OBJECT_PREFIX}:")
 
     @property
     def location(self) -> str:
@@ -126,17 +126,17 @@ class PluginRef:
 
     def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
         """Return a copy that records the plugin's option keys, and the folder that their relative paths start from."""
-        return replace(self, given=keys, folder=os.path.abspath(folder))
+        return replace(self, option_keys=keys, folder=os.path.abspath(folder))
 
-    def collect_sources(self) -> dict[str, Source]:
+    def collect_sources(self) -> dict[str, ModuleSource]:
         """Return the source files that another machine needs to import the plugin, as they were imported here."""
-        if self.home is None:
+        if self.import_folder is None:
             return {}
-        imported = self.home.loaded  # a file may have been edited since, while the run goes on
-        inside = self.module.removeprefix(f"{self.home.prefix}.") if self.home.prefix else self.module
+        imported = self.import_folder.loaded  # a file may have been edited since, while the run goes on
+        inside = self.module.removeprefix(f"{self.import_folder.prefix}.") if self.import_folder.prefix else self.module
         return {
-            self.home.get_full_name(name): imported.get(name, source)
-            for name, source in self.home.collect_sources(inside).items()
+            self.import_folder.get_full_name(name): imported.get(name, source)
+            for name, source in self.import_folder.collect_sources(inside).items()
         }
 
     def list_edited_files(self) -> list[str]:
@@ -145,13 +145,13 @@ class PluginRef:
 
     def __reduce__(self) -> tuple[Any, ...]:
         if not self.module:
-            return PluginRef, (self.text, self.target, {}, "", "", self.given, None, False, self.folder)
-        fields = str(self.text), self.module, self.name, dict(self.files), self.given, self.folder
+            return PluginRef, (self.text, self.target, {}, "", "", self.option_keys, None, False, self.folder)
+        fields = str(self.text), self.module, self.name, dict(self.files), self.option_keys, self.folder
         return _rebuild_reference, (self.collect_sources(), *fields)
 
 
 def _rebuild_reference(
-    sources: Mapping[str, Source],
+    sources: Mapping[str, ModuleSource],
     text: str,
     module: str,
     name: str,
@@ -167,14 +167,14 @@ def _rebuild_reference(
 class ValueWithSources:
     """A wrapper that pickles a value together with the source code of its class. It unpickles as the plain value."""
 
-    def __init__(self, value: Any, sources: Mapping[str, Source]) -> None:
+    def __init__(self, value: Any, sources: Mapping[str, ModuleSource]) -> None:
         self._value, self._sources = value, sources
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unwrap_value, (Sources(self._sources), self._value)
+        return _unwrap_value, (TransferredSources(self._sources), self._value)
 
 
-class Sources(dict[str, Source]):
+class TransferredSources(dict[str, ModuleSource]):
     """Source code that becomes importable when it is unpickled on a worker, before the objects that need it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -206,7 +206,7 @@ def locate_definition(target: Any) -> str:
 def is_reference(reference: str) -> bool:
     """Return whether a name has the form of a plugin reference, such as `./file.py:Name` or `package.module:Name`.
 
-    >>> [is_reference(name) for name in ("./rule.py:Fading", "pkg.rules:Fading", "rule.py", "fedavg")]
+    >>> [is_reference(name) for name in ("./rule.py:Fading", "pkg.compared_rules:Fading", "rule.py", "fedavg")]
     [True, True, True, False]
     """
     return ":" in reference or _is_file_path(reference)
@@ -225,19 +225,19 @@ def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
     ------
     InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
-    if isinstance(reference, ObjectText):
+    if isinstance(reference, ObjectReference):
         return resolve_object(reference.target, reference)
     if not is_reference(reference):
-        return replace(_resolve_in_module(entry_points(group)[reference].value, folder), text=reference)
+        return replace(_resolve_in_module(find_entry_points(group)[reference].value, folder), text=reference)
     path, _, name = reference.rpartition(":")
-    if path == OBJECT:
+    if path == OBJECT_PREFIX:
         raise InvalidPluginError(
             f"{name} was passed as a Python object that has no source file; pass the same object again"
         )
     if not path or not name:
         path, name = (path or name), ""
     if _is_file_path(path):
-        file = os.path.normpath(place_of(path, folder))
+        file = os.path.normpath(resolve_path(path, folder))
         return _resolve_in_file(reference, path, file, name)
     return _resolve_in_module(reference, folder)
 
@@ -260,7 +260,7 @@ def _resolve_in_file(reference: str, path: str, file: str, name: str) -> PluginR
 
 def _build_local_ref(text: str, target: Any, folder: ModuleFolder, dotted: str, name: str) -> PluginRef:
     files = _list_source_files(folder, dotted, name)
-    return PluginRef(text, target, files, folder.get_full_name(dotted), name, home=folder)
+    return PluginRef(text, target, files, folder.get_full_name(dotted), name, import_folder=folder)
 
 
 def _resolve_in_module(reference: str, folder: str) -> PluginRef:
@@ -278,7 +278,9 @@ def _resolve_in_module(reference: str, folder: str) -> PluginRef:
     module = _import_or_raise(partial(importlib.import_module, dotted), reference)
     home = _find_import_root(module)
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
-    return PluginRef(reference, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, home=home)
+    return PluginRef(
+        reference, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, import_folder=home
+    )
 
 
 def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
@@ -330,7 +332,7 @@ def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str
 def _find_import_root(module: ModuleType) -> ModuleFolder | None:
     """Return the import root of a user's module, or None for an installed package or fedsim itself."""
     file = getattr(module, "__file__", None)
-    if not file or not file.endswith(".py") or is_installed(file) or module.__name__.startswith("fedsim."):
+    if not file or not file.endswith(".py") or is_installed_file(file) or module.__name__.startswith("fedsim."):
         return None
     parts = module.__name__.split(".")
     up = len(parts) - (0 if os.path.basename(file) == "__init__.py" else 1)
@@ -366,32 +368,39 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
     module = sys.modules.get(getattr(target, "__module__", None) or "")
     is_definition = inspect.isclass(target) or inspect.isfunction(target)
     if not is_definition or module is None or "<" in name or not _is_defined_in_file(module, name, target):
-        reference = text or _build_content_reference(target, hashing) or f"{OBJECT}:{name}"
+        reference = text or _build_content_reference(target, hashing) or f"{OBJECT_PREFIX}:{name}"
         return PluginRef(
-            ObjectText.of(reference, target), target, name=name, content=reference.startswith((HASHED, SAMPLED))
+            ObjectReference.from_object(reference, target),
+            target,
+            name=name,
+            has_content_hash=reference.startswith((HASHED_PREFIX, SAMPLED_PREFIX)),
         )
     location = locate_user_module(module.__name__)
     if location is not None:
         folder, dotted = location
         reference = text or f"{folder.find_file(dotted)}:{name}"
-        return _build_local_ref(ObjectText.of(reference, target), target, folder, dotted, name)
+        return _build_local_ref(ObjectReference.from_object(reference, target), target, folder, dotted, name)
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
         where, dotted = find_import_root(file)
         files = _list_source_files(ModuleFolder(where), dotted, name)
-        return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
+        return PluginRef(ObjectReference.from_object(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
     reference = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
-    return PluginRef(ObjectText.of(text or reference, target), target, files, dotted, name, home=home)
+    return PluginRef(
+        ObjectReference.from_object(text or reference, target), target, files, dotted, name, import_folder=home
+    )
 
 
 def _build_content_reference(target: Any, hashing: Hashing) -> str:
     """Return a name for an in-memory dataset that contains the hash of its examples; empty for other objects."""
     if hashing == "none":
         return ""
-    prefix, digest = (SAMPLED, hash_example_sample(target)) if hashing == "sample" else (HASHED, hash_examples(target))
+    prefix, digest = (
+        (SAMPLED_PREFIX, hash_example_sample(target)) if hashing == "sample" else (HASHED_PREFIX, hash_examples(target))
+    )
     return digest and prefix + digest
 
 

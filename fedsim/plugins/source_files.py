@@ -7,24 +7,24 @@ import sysconfig
 from functools import lru_cache
 from pathlib import Path
 
-OURS = str(Path(__file__).parents[1])
+FEDSIM_FOLDER = str(Path(__file__).parents[1])
 INSTALLED = tuple({sysconfig.get_paths()[key] + os.sep for key in ("stdlib", "platstdlib", "purelib", "platlib")})
 
 
-def is_installed(file: str) -> bool:
+def is_installed_file(file: str) -> bool:
     """Return whether a file belongs to Python or to an installed package, not to a user's own folder."""
     return file.startswith(INSTALLED) or "/site-packages/" in file or "/dist-packages/" in file
 
 
 @lru_cache(maxsize=4096)
-def is_library(file: str) -> bool:
+def is_library_file(file: str) -> bool:
     """Return whether a file belongs to Python, an installed package or fedsim, and so is not user code."""
     path = os.path.abspath(file)
     return (
         file.startswith("<")
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
-        or path.startswith(OURS + os.sep)
-        or is_installed(path)
+        or path.startswith(FEDSIM_FOLDER + os.sep)
+        or is_installed_file(path)
         or _is_editable_source(file)
     )
 
@@ -32,5 +32,5 @@ def is_library(file: str) -> bool:
 def _is_editable_source(file: str) -> bool:
     """Return whether a file is in `strategies/` or `clients/` of a fedsim checkout."""
     real_path = os.path.realpath(file)
-    folders = (os.path.realpath(os.path.join(OURS, name)) for name in ("strategies", "clients"))
+    folders = (os.path.realpath(os.path.join(FEDSIM_FOLDER, name)) for name in ("strategies", "clients"))
     return real_path.startswith(tuple(f"{folder}{os.sep}" for folder in folders))

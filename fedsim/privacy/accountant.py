@@ -38,7 +38,7 @@ from scipy.special import gammaln, logsumexp
 from fedsim.core.sums import Vector
 
 Sampling = Literal["poisson", "fixed size"]
-ORDERS: tuple[float, ...] = (
+RDP_ORDERS: tuple[float, ...] = (
     *(tenths / 10 for tenths in range(11, 110)),
     *range(11, 65),
     80,
@@ -50,20 +50,21 @@ ORDERS: tuple[float, ...] = (
     1024,
 )
 """The Renyi orders over which epsilon is minimized. With little noise, the best order is between 1 and 2."""
-TIGHT = 64
+MAX_TIGHT_TERM = 64
 """The largest index j in the bound for fixed-size sampling for which the tighter term is computed."""
 
 
 @lru_cache(maxsize=16)
 def _compute_round_rdp(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
     """Return the Renyi differential privacy (RDP) cost of one round, for each Renyi order that is tried."""
-    unsampled = [order / (2 * ratio**2) for order in ORDERS]
+    unsampled = [order / (2 * ratio**2) for order in RDP_ORDERS]
     if share == 1.0:  # no amplification by sampling
         return tuple(unsampled)
     bound = _compute_poisson_rdp if sampling == "poisson" else _compute_fixed_size_rdp
     # Both bounds are valid, so use the smaller one.
     return tuple(
-        min(bound(order, share, ratio), unsampled_rdp) for order, unsampled_rdp in zip(ORDERS, unsampled, strict=True)
+        min(bound(order, share, ratio), unsampled_rdp)
+        for order, unsampled_rdp in zip(RDP_ORDERS, unsampled, strict=True)
     )
 
 
@@ -109,7 +110,7 @@ def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
     j = np.arange(2, order + 1, dtype=np.float64)
     terms = _log_binomial(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
     alternating = _compute_log_alternating_sums(ratio)
-    for index, term in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
+    for index, term in enumerate(range(3, min(order, MAX_TIGHT_TERM) + 1), start=1):  # terms[0] belongs to j = 2
         other = log(4) + (alternating[term // 2] + alternating[(term + 1) // 2]) / 2
         terms[index] -= max(0.0, log(2) + term * (term - 1) / (2 * ratio**2) - other)
     if (second := 1 / ratio**2) < log(2):  # 4 (e^r - 1) is below 2 e^r
@@ -125,16 +126,18 @@ def _compute_log_alternating_sums(ratio: float) -> tuple[float, ...]:
     """
     with localcontext() as context:
         context.prec = 1000
-        moments = [(Decimal(i * (i - 1)) / (2 * Decimal(ratio) ** 2)).exp() for i in range(TIGHT + 1)]
+        moments = [(Decimal(i * (i - 1)) / (2 * Decimal(ratio) ** 2)).exp() for i in range(MAX_TIGHT_TERM + 1)]
         log_sums = [0.0]
-        for length in range(2, TIGHT + 1, 2):
+        for length in range(2, MAX_TIGHT_TERM + 1, 2):
             # the first factor is (-1)^i
             total = sum((1 - i % 2 * 2) * comb(length, i) * moments[i] for i in range(length + 1))
             log_sums.append(float(Decimal(total).ln()))
         return tuple(log_sums)
 
 
-def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: float) -> float:
+def compute_epsilon(
+    sampling: Sampling, sampling_rate: float, noise_multiplier: float, rounds: int, delta: float
+) -> float:
     """Return an upper bound on the differential privacy parameter epsilon after a number of rounds.
 
     Parameters
@@ -156,6 +159,6 @@ def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int,
         return 0.0
     epsilons = [
         rounds * rdp + log1p(-1 / order) - log(order * delta) / (order - 1)
-        for order, rdp in zip(ORDERS, _compute_round_rdp(sampling, share, ratio), strict=True)
+        for order, rdp in zip(RDP_ORDERS, _compute_round_rdp(sampling, sampling_rate, noise_multiplier), strict=True)
     ]
     return max(0.0, min(epsilons))

@@ -9,14 +9,14 @@ _MARGIN = 1 - 2.0**-22
 """Allows for rounding the factor and the product to float32, so that no clipped update exceeds the bound."""
 
 
-def clip_rows(deltas: npt.NDArray[np.float32], bound: float) -> None:
+def clip_update_norms(deltas: npt.NDArray[np.float32], bound: float) -> None:
     """Clip client updates in place: scale each row of `deltas` whose L2 norm exceeds `bound` down to that norm.
 
     This is the clipping of McMahan et al. 2018, algorithm 1. Shorter rows and rows that are not finite stay bitwise the
     same. Each norm is computed in float64 from its own row, so it does not depend on the other clients.
 
     >>> rows = np.array([[3.0, 4.0], [0.3, 0.4]], np.float32)
-    >>> clip_rows(rows, 1.0)
+    >>> clip_update_norms(rows, 1.0)
     >>> np.allclose(rows, [[0.6, 0.8], [0.3, 0.4]])
     True
     """

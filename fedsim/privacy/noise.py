@@ -14,11 +14,11 @@ from fedsim.core.sums import Sums
 
 
 @dataclass(frozen=True)
-class SumNoise:
+class GaussianSumNoise:
     """Adds Gaussian noise to the sum of a round's client updates. The noise depends only on the seed and the round.
 
     >>> import numpy as np
-    >>> once, again = (SumNoise(1, 2.0).add_noise({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
+    >>> once, again = (GaussianSumNoise(1, 2.0).add_noise({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
     >>> bool((once == again).all() and (once != 0).all())
     True
     """
@@ -30,5 +30,5 @@ class SumNoise:
     def add_noise(self, sums: Sums, round: int) -> Sums:
         """Return the sum of the clients' updates with this round's Gaussian noise added, in float64."""
         ((name, total),) = sums.items()  # only FedAvg supports noise, and it requests one sum
-        draws = rng.stream(self.seed, "server noise", round).standard_normal(len(total))
+        draws = rng.create_generator(self.seed, "server noise", round).standard_normal(len(total))
         return {name: total + self.deviation * draws}

@@ -1,61 +1,61 @@
 """Load and validate scenarios. A scenario is the configuration of an experiment, usually written as a YAML file."""
 
-from fedsim.scenario.checks.notices import warnings, why_nobody
-from fedsim.scenario.identity import by_content, holder, read_inputs, scenario_hash
-from fedsim.scenario.loading import expand, from_dict, load, override, quick_form
-from fedsim.scenario.raw import as_plain, plain_text
-from fedsim.scenario.scenario import OF_A_STUDY, Scenario, Variant
-from fedsim.scenario.schema import json_schema, schema_text
+from fedsim.scenario.checks.notices import explain_missing_participants, find_warnings
+from fedsim.scenario.identity import find_parent_container, hash_input_files, replace_paths_with_hashes, scenario_hash
+from fedsim.scenario.loading import apply_quick_overrides, expand_sweep, from_dict, load, override
+from fedsim.scenario.raw import convert_to_yaml_value, parse_yaml_text
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, Variant
+from fedsim.scenario.schema import dump_json_schema, json_schema
 from fedsim.scenario.sections import (
-    Auto,
-    Checkpoint,
-    Evaluate,
-    Flower,
-    HostClass,
+    AutoEngine,
+    CheckpointConfig,
+    EarlyStoppingConfig,
+    EvaluationConfig,
+    FlowerEngine,
+    HostGroup,
     MemoryOptions,
-    Probe,
-    Processes,
-    Ray,
-    Serial,
-    Stop,
+    MultiprocessEngine,
+    ProbeConfig,
+    RayEngine,
+    SerialEngine,
 )
-from fedsim.scenario.sources import Sourced, placed, sources
-from fedsim.scenario.text import dump, slug, to_mapping
+from fedsim.scenario.sources import ValueWithSource, add_source_locations, get_value_sources
+from fedsim.scenario.text import dump, slugify, to_mapping
 
 __all__ = [
-    "OF_A_STUDY",
-    "Auto",
-    "Checkpoint",
-    "Evaluate",
-    "Flower",
-    "HostClass",
+    "STUDY_SECTIONS",
+    "AutoEngine",
+    "CheckpointConfig",
+    "EarlyStoppingConfig",
+    "EvaluationConfig",
+    "FlowerEngine",
+    "HostGroup",
     "MemoryOptions",
-    "Probe",
-    "Processes",
-    "Ray",
+    "MultiprocessEngine",
+    "ProbeConfig",
+    "RayEngine",
     "Scenario",
-    "Serial",
-    "Sourced",
-    "Stop",
+    "SerialEngine",
+    "ValueWithSource",
     "Variant",
-    "as_plain",
-    "by_content",
+    "add_source_locations",
+    "apply_quick_overrides",
+    "convert_to_yaml_value",
     "dump",
-    "expand",
+    "dump_json_schema",
+    "expand_sweep",
+    "explain_missing_participants",
+    "find_parent_container",
+    "find_warnings",
     "from_dict",
-    "holder",
+    "get_value_sources",
+    "hash_input_files",
     "json_schema",
     "load",
     "override",
-    "placed",
-    "plain_text",
-    "quick_form",
-    "read_inputs",
+    "parse_yaml_text",
+    "replace_paths_with_hashes",
     "scenario_hash",
-    "schema_text",
-    "slug",
-    "sources",
+    "slugify",
     "to_mapping",
-    "warnings",
-    "why_nobody",
 ]

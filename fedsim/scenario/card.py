@@ -8,37 +8,37 @@ from typing import Annotated, Any
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.metrics.registry import check_rankable, check_target_range
-from fedsim.scenario.claim import ROUNDS, At, Claim, check_measure
+from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_measure
 
-Text = Annotated[str, MinLen(1)]
+NonEmptyText = Annotated[str, MinLen(1)]
 NOT_READ = "not read"
-NEEDS_TARGET = "needs card.target, the value that the metric has to reach"
+MISSING_TARGET_MESSAGE = "needs card.target, the value that the metric has to reach"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Source:
+class PaperSource:
     """The paper and the code repository that a reproduced experiment comes from."""
 
-    paper: Text
+    paper: NonEmptyText
     """The citation of the paper: authors, title or method, venue and arXiv number."""
-    code: Text = NOT_READ
+    code: NonEmptyText = NOT_READ
     """The authors' code repository, if it was consulted."""
-    commit: Text = NOT_READ
+    commit: NonEmptyText = NOT_READ
     """The commit of the authors' code repository that was consulted."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Goal:
+class MetricTarget:
     """A target value for a metric. `rounds_to_target` counts the rounds that a run needs to reach it."""
 
-    metric: Text
+    metric: NonEmptyText
     """The name of the metric that must reach the target, such as test_accuracy."""
     value: float
     """The value that the metric must reach."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the metric is unknown or can never reach the target value."""
         if (metric_error := check_rankable(self.metric)) is not None:
             yield "metric", metric_error
@@ -47,27 +47,27 @@ class Goal:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Published:
+class PublishedResult:
     """A result that a paper reports, which is shown next to the reproduced result."""
 
-    of: Text
+    of: NonEmptyText
     """The label of the entry under `compare:` that reproduces the paper's result."""
-    metric: Text = "test_accuracy"
+    metric: NonEmptyText = "test_accuracy"
     """The name of the metric that the paper reports, or rounds_to_target. Use fedsim's units: accuracies are fractions,
     not percentages."""
     value: float
     """The value that the paper reports."""
     spread: float | None = None
     """The uncertainty that the paper reports: the number after the plus-minus sign."""
-    where: Text
+    where: NonEmptyText
     """The table, figure or page of the paper that reports the result."""
-    at: At = field(default=None, metadata=LATER)
+    at: RoundSelector = field(default=None, metadata=ADDED_LATER)
     """The round that the paper's result refers to, or `best` for the best evaluation. The default is the end of the
     run."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hours:
+class RunningTime:
     """The expected running time of a reproduced experiment on two CPU cores."""
 
     full: Annotated[float, Gt(0)]
@@ -83,17 +83,17 @@ class Card:
     `fedsim reproduce` runs the entries of `compare:` and tests the claims.
     """
 
-    title: Text
+    title: NonEmptyText
     """A one-line title for the reproduced experiment."""
-    source: Source
+    source: PaperSource
     """The paper that the experiment comes from, and its code if that was consulted."""
-    ours: tuple[Text, ...] = ()
+    ours: tuple[NonEmptyText, ...] = ()
     """How this experiment differs from the paper, and which values were chosen where the paper does not give them."""
     files: str | None = None
     """The data files that the user must provide, and where to put them, if `fedsim data get` cannot download them."""
     claims: Annotated[tuple[Claim, ...], MinLen(1)]
     """The paper's claims that `fedsim reproduce` tests."""
-    published: tuple[Published, ...] = ()
+    published: tuple[PublishedResult, ...] = ()
     """Results that the paper reports, shown next to the measured ones."""
     seeds: Annotated[int, Ge(1)] = 5
     """The number of seeds to run, counting up from the scenario's seed."""
@@ -102,9 +102,9 @@ class Card:
     baseline: str | None = None
     """The label of the entry under `compare:` that the result tables use as the baseline. The default is the first
     entry."""
-    target: Goal | None = None
+    target: MetricTarget | None = None
     """The metric and the value that a run must reach. `rounds_to_target` counts the rounds until it does."""
-    hours: Hours
+    hours: RunningTime
     """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
     """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
@@ -113,15 +113,15 @@ class Card:
     def metrics(self) -> tuple[str, ...]:
         """The names of the metrics that the paper's claims and published results refer to."""
         named = [*(result.metric for result in self.claims), *(result.metric for result in self.published)]
-        return tuple(dict.fromkeys(name for name in named if name != ROUNDS))
+        return tuple(dict.fromkeys(name for name in named if name != ROUNDS_TO_TARGET))
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for unknown metrics, and for `rounds_to_target` without `card.target`."""
         for index, claim in enumerate(self.claims):
-            if claim.metric == ROUNDS and self.target is None:
-                yield f"claims.{index}.metric", NEEDS_TARGET
+            if claim.metric == ROUNDS_TO_TARGET and self.target is None:
+                yield f"claims.{index}.metric", MISSING_TARGET_MESSAGE
         for index, result in enumerate(self.published):
-            if result.metric == ROUNDS and self.target is None:
-                yield f"published.{index}.metric", NEEDS_TARGET
+            if result.metric == ROUNDS_TO_TARGET and self.target is None:
+                yield f"published.{index}.metric", MISSING_TARGET_MESSAGE
             for key, message in check_measure(result.metric, result.at):
                 yield f"published.{index}.{key}", message

@@ -8,13 +8,13 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.metrics.registry import check_metric_name, check_rankable
 
-ROUNDS = "rounds_to_target"
+ROUNDS_TO_TARGET = "rounds_to_target"
 """The name of the derived metric that counts the rounds until a run reaches `card.target`."""
-Side = Literal["above", "below", "within"]
-At = Annotated[int, Ge(1)] | Literal["best"] | None
+ComparisonKind = Literal["above", "below", "within"]
+RoundSelector = Annotated[int, Ge(1)] | Literal["best"] | None
 """Selects which evaluation of a run to use: a round number, "best" for the best one, or None for the final one."""
 
 
@@ -45,23 +45,23 @@ class Claim:
     times: Annotated[float, Gt(0)] = 1.0
     """A factor that multiplies the other entry's metric: {of: a, below: b, times: 0.25} claims that a is below a
     quarter of b."""
-    at: At = field(default=None, metadata=LATER)
+    at: RoundSelector = field(default=None, metadata=ADDED_LATER)
     """The round at which the metric is compared, or `best` for each run's best evaluation. The default is the end of
     the run."""
 
     @property
-    def side(self) -> Side:
+    def comparison_kind(self) -> ComparisonKind:
         """The kind of comparison that the claim makes: "above", "below" or "within"."""
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property
-    def other(self) -> str | float:
+    def compared_with(self) -> str | float:
         """What the claim compares its strategy with: the label of another `compare:` entry, or a number."""
-        value: str | float | None = getattr(self, self.side)
+        value: str | float | None = getattr(self, self.comparison_kind)
         assert value is not None, "a validated claim has exactly one side"
         return value
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each way in which the claim is incomplete or cannot be tested."""
         given = [side for side in ("above", "below", "within") if getattr(self, side) is not None]
         if len(given) != 1:
@@ -71,12 +71,12 @@ class Claim:
                 + (f"; got {' and '.join(given)}" if given else ""),
             )
             return
-        if self.side == "within" and self.by <= 0:
-            yield "by", f"must be above 0: it is the allowed distance from {self.other}; got {self.by:g}"
-        if self.times != 1 and not isinstance(self.other, str):
+        if self.comparison_kind == "within" and self.by <= 0:
+            yield "by", f"must be above 0: it is the allowed distance from {self.compared_with}; got {self.by:g}"
+        if self.times != 1 and not isinstance(self.compared_with, str):
             yield "times", "applies only to a comparison with another entry, not with a number"
-        if self.of == self.other and self.times == 1:
-            yield self.side, f"{self.of} is compared with itself"
+        if self.of == self.compared_with and self.times == 1:
+            yield self.comparison_kind, f"{self.of} is compared with itself"
         yield from check_measure(self.metric, self.at)
 
     def __str__(self) -> str:
@@ -85,24 +85,24 @@ class Claim:
         >>> print(Claim(says="", metric="test_loss", of="a", below="b", times=0.5, by=0.1))
         test_loss of a below 0.5 x b by 0.1
         """
-        other = self.other if isinstance(self.other, str) else f"{self.other:g}"
+        other = self.compared_with if isinstance(self.compared_with, str) else f"{self.compared_with:g}"
         scaled = other if self.times == 1 else f"{self.times:g} x {other}"
         margin = f" by {self.by:g}" if self.by else ""
-        return f"{describe_measure(self.metric, self.at)} of {self.of} {self.side} {scaled}{margin}"
+        return f"{describe_measure(self.metric, self.at)} of {self.of} {self.comparison_kind} {scaled}{margin}"
 
 
-def check_measure(metric: str, at: At) -> Iterator[tuple[str, str]]:
+def check_measure(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a metric is unknown, or cannot be read at the requested round."""
-    if metric == ROUNDS:
+    if metric == ROUNDS_TO_TARGET:
         if at is not None:
-            yield "at", f"does not apply to {ROUNDS}, which is one number per run; remove it"
-    elif (message := check_metric_name(metric, ROUNDS)) is not None:
+            yield "at", f"does not apply to {ROUNDS_TO_TARGET}, which is one number per run; remove it"
+    elif (message := check_metric_name(metric, ROUNDS_TO_TARGET)) is not None:
         yield "metric", message
     elif at == "best" and (message := check_rankable(metric)) is not None:
         yield "at", message
 
 
-def describe_measure(metric: str, at: At) -> str:
+def describe_measure(metric: str, at: RoundSelector) -> str:
     """Return a label for a metric at a given round, at its best evaluation, or at the end of the run.
 
     >>> [describe_measure("test_loss", at) for at in (None, 10, "best")]

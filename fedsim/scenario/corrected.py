@@ -14,33 +14,33 @@ from fedsim.strategies.fednova import FedNova
 
 
 @dataclass(frozen=True)
-class CorrectedResult:
-    """A bug fix that changed numerical results. It affects runs that began in a folder format older than `since`."""
+class NumericalFix:
+    """A bug fix that changed numerical results. It affects runs that began in a folder format older than `since_format`."""
 
-    since: int
-    applies: Callable[[Scenario], bool]
-    what: str
+    since_format: int
+    applies_to: Callable[[Scenario], bool]
+    description: str
 
 
 def _is_fednova_without_plain_sgd(scenario: Scenario) -> bool:
     client = scenario.client
     rule = scenario.strategy.rule  # For a clustered strategy, this is its inner rule.
-    changed = client.optimizer == "sgd" and bool(client.momentum or client.proximal_mu or client.rate_by_step)
+    changed = client.optimizer == "sgd" and bool(client.momentum or client.proximal_mu or client.has_per_step_lr)
     return isinstance(rule, FedNova) and changed
 
 
-CORRECTED = (
-    CorrectedResult(2, _is_fednova_without_plain_sgd, "FedNova with momentum, a proximal term or a per-step schedule"),
+NUMERICAL_FIXES = (
+    NumericalFix(2, _is_fednova_without_plain_sgd, "FedNova with momentum, a proximal term or a per-step schedule"),
 )
 
 
-def corrected_results(scenario: Scenario, first_format: int) -> list[str]:
+def describe_numerical_fixes(scenario: Scenario, first_format: int) -> list[str]:
     """Return a message for each numerical bug fix that was released after a stored run began and affects that run.
 
     `first_format` is the version of the run folder format in which the run began.
     """
     return [
-        f"{fix.what} was corrected after this run began (see Numerics in the changelog)"
-        for fix in CORRECTED
-        if first_format < fix.since and fix.applies(scenario)
+        f"{fix.description} was corrected after this run began (see Numerics in the changelog)"
+        for fix in NUMERICAL_FIXES
+        if first_format < fix.since_format and fix.applies_to(scenario)
     ]

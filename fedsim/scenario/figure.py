@@ -29,7 +29,7 @@ class Figure:
     width: Width | None = None
     """The figure's width in a two-column paper. The default is `column` for up to three panels, else `text`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each unknown metric on an axis of the figure."""
         for key, names in (("x", () if self.x == ROUND else (self.x,)), ("y", self.y or ())):
             for name in names:

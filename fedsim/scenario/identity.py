@@ -9,10 +9,10 @@ from hashlib import sha256
 from typing import Any
 
 from fedsim.core.config.inputs import HashedInput, hash_input, iterate_input_files
-from fedsim.core.config.plain import plain_value
+from fedsim.core.config.plain import serialize_config_value
 from fedsim.core.errors import ScenarioError
-from fedsim.scenario.scenario import OF_A_STUDY, Scenario
-from fedsim.scenario.sources import placed
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
+from fedsim.scenario.sources import add_source_locations
 
 NOT_HASHED = frozenset(
     {
@@ -27,14 +27,14 @@ NOT_HASHED = frozenset(
         "probe",
         "folder",
         "origin",
-        *OF_A_STUDY,
+        *STUDY_SECTIONS,
     }
 )
 """The scenario sections that do not affect the result of a round, and are left out of the scenario hash. Three of their
 settings are added separately: `engine.nodes`, `evaluate.held_out`, and `memory.of` if the learning rate changes."""
 
 
-def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
+def hash_input_files(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
     """Hash the content of every input file of a scenario.
 
     Parameters
@@ -53,7 +53,7 @@ def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[
     Examples
     --------
     >>> from fedsim.scenario import from_dict
-    >>> read_inputs(from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    >>> hash_input_files(from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
     ...                        "model": {"name": "linear"}}))
     ()
     """
@@ -61,7 +61,7 @@ def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[
     try:
         inputs = tuple(hash_input(file, known) for file in iterate_input_files(sections, scenario.folder))
     except ScenarioError as error:
-        raise placed(scenario, error) from error
+        raise add_source_locations(scenario, error) from error
     # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
     recorded = {(item.key, item.role) for item in known}
     return tuple(
@@ -97,7 +97,7 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = Non
     return _hash_settings(_collect_hashed_settings(scenario, inputs))
 
 
-def known_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
+def list_compatible_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
     """Return all hashes under which this or an earlier release may have stored a run of a scenario.
 
     They are the current hash, the hash of file names instead of contents, and the hash of release 0.1.
@@ -114,41 +114,41 @@ def _hash_settings(settings: Mapping[str, Any]) -> str:
 
 
 def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInput] | None) -> dict[str, Any]:
-    plain = plain_value(scenario, later=False)
+    plain = serialize_config_value(scenario, later=False)
     # Null sections are left out, so that a new section changes no stored hash.
     mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
     loss = mapping.pop("task", {}).get("loss")  # Metrics do not affect training.
     mapping |= {} if loss is None else {"task": {"loss": loss}}
-    files = read_inputs(scenario) if inputs is None else inputs
-    by_content(mapping, [item for item in files if item.key[:2] != ("task", "metrics")])
+    files = hash_input_files(scenario) if inputs is None else inputs
+    replace_paths_with_hashes(mapping, [item for item in files if item.key[:2] != ("task", "metrics")])
     clients = scenario.num_clients
     # Sums are added node by node, so the number of nodes affects rounding.
-    mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.nodes_for(clients)
+    mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.count_nodes(clients)
     mapping |= {} if scenario.evaluate.held_out is None else {"held_out": scenario.evaluate.held_out}
     has_error_feedback = scenario.uplink is not None and scenario.uplink.feedback != "none"
-    rescaled = (scenario.strategy.remembers or has_error_feedback) and scenario.rescales
+    rescaled = (scenario.strategy.remembers or has_error_feedback) and scenario.rescales_stored_updates
     mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})
     return mapping
 
 
-def by_content(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
+def replace_paths_with_hashes(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
     """Replace the paths of input files in a scenario mapping with the hashes of their contents, in place.
 
     Parameters
     ----------
     mapping : a scenario as dicts and lists, as `to_mapping` returns it.
-    inputs : the hashed input files, as `read_inputs` returns them.
+    inputs : the hashed input files, as `hash_input_files` returns them.
 
     Examples
     --------
     >>> from types import SimpleNamespace
     >>> mapping = {"data": {"path": "a.npz"}}
-    >>> by_content(mapping, [SimpleNamespace(key=("data", "path"), role="", sha256="9f86")])
+    >>> replace_paths_with_hashes(mapping, [SimpleNamespace(key=("data", "path"), role="", sha256="9f86")])
     >>> mapping
     {'data': {'path': {'sha256': '9f86'}}}
     """
     for item in inputs:
-        container, last = holder(mapping, item.key)
+        container, last = find_parent_container(mapping, item.key)
         if not item.role:
             container[last] = {"sha256": item.sha256}
         elif isinstance(container[last], Mapping):
@@ -157,7 +157,7 @@ def by_content(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
             container[last] = {item.role: item.sha256}
 
 
-def holder(mapping: Mapping[str, Any], key: Sequence[str]) -> tuple[Any, Any]:
+def find_parent_container(mapping: Mapping[str, Any], key: Sequence[str]) -> tuple[Any, Any]:
     """Find the dict or list that directly contains a nested value, so that the value can be replaced.
 
     Parameters
@@ -175,7 +175,7 @@ def holder(mapping: Mapping[str, Any], key: Sequence[str]) -> tuple[Any, Any]:
 
     Examples
     --------
-    >>> holder({"a": [{"b": 1}]}, ("a", "0", "b")), holder({"a": [2, 3]}, ("a", "1"))
+    >>> find_parent_container({"a": [{"b": 1}]}, ("a", "0", "b")), find_parent_container({"a": [2, 3]}, ("a", "1"))
     (({'b': 1}, 'b'), ([2, 3], 1))
     """
     container: Any = mapping

@@ -12,25 +12,32 @@ from math import prod
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.accepted import is_accepted
+from fedsim.core.config.accepted import is_stored_input
 from fedsim.metrics.registry import check_rankable
-from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, ObjectText, PythonObject, resolve_object
-from fedsim.scenario.check import INVALID, ValidationContext, read_keys
+from fedsim.plugins.reference import (
+    OBJECT_PREFIX,
+    SAMPLED_PREFIX,
+    Hashing,
+    ObjectReference,
+    PythonObject,
+    resolve_object,
+)
+from fedsim.scenario.check import INVALID, ValidationContext, validate_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import check_across_sections
 from fedsim.scenario.messages import did_you_mean, escape_control_characters, format_value
 from fedsim.scenario.raw import (
     Overrides,
     RawScenario,
-    apply_values,
+    apply_overrides,
     build_problem,
-    input_folder,
+    get_input_folder,
     read_mapping,
     read_scenario,
     reread_tree,
 )
-from fedsim.scenario.scenario import OF_A_STUDY, Scenario, ScenarioOrigin, Variant
-from fedsim.scenario.sections import Processes, Ray, requested_device
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Variant
+from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
 from fedsim.scenario.tree import (
     ListNode,
     MappingEntry,
@@ -46,7 +53,7 @@ from fedsim.scenario.tree import (
 from fedsim.scenario.types import get_config_keys, map_keys_to_paths
 
 MAX_RUNS = 10_000
-MAX_KEY = 200
+MAX_KEY_LENGTH = 200
 
 
 def load(path: str | os.PathLike[str], overrides: Overrides = ()) -> Scenario:
@@ -133,7 +140,7 @@ def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     return _validate(_reread_with_overrides(scenario, overrides))
 
 
-def quick_form(scenario: Scenario) -> Scenario:
+def apply_quick_overrides(scenario: Scenario) -> Scenario:
     """Return the short version of a paper's experiment, as `fedsim reproduce --quick` runs it.
 
     Parameters
@@ -154,7 +161,7 @@ def quick_form(scenario: Scenario) -> Scenario:
     ...         "claims": [{"says": "FedAvg learns", "of": "fedavg", "above": 0.5}], "quick": {"rounds": 5}}
     >>> scenario = from_dict({"name": "demo", "rounds": 500, "data": {"dataset": "digits", "clients": 4},
     ...                       "model": {"name": "linear"}, "card": card})
-    >>> quick_form(scenario).rounds
+    >>> apply_quick_overrides(scenario).rounds
     5
     """
     assert scenario.origin is not None, "a card always has an origin"
@@ -162,10 +169,12 @@ def quick_form(scenario: Scenario) -> Scenario:
     raw, quick_node = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
     if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
-    return _validate(apply_values(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
+    return _validate(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
 
 
-def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides = ()) -> list[Scenario]:
+def expand_sweep(
+    source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides = ()
+) -> list[Scenario]:
     """Return one scenario for each combination of the `sweep:` values, with the last key varying fastest.
 
     Parameters
@@ -185,7 +194,7 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
     --------
     >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
     ...                       "model": {"name": "linear"}})
-    >>> [run.seed for run in expand(scenario, [("sweep", {"seed": [1, 2]})])]
+    >>> [run.seed for run in expand_sweep(scenario, [("sweep", {"seed": [1, 2]})])]
     [1, 2]
     """
     if isinstance(source, Scenario):
@@ -201,7 +210,7 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
     count = prod(len(values) for values in scenario.sweep.values())
     if count > MAX_RUNS:
         raise ScenarioError(
-            [build_problem(sweep.key, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")]
+            [build_problem(sweep.key_location, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")]
         )
     single = replace(raw, tree=variants.remove_sections(raw.tree, "sweep"))
     axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
@@ -209,7 +218,7 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
     problems: dict[Problem, None] = {}
     for values in product(*axes.values()):
         try:
-            runs.append(_validate(apply_values(single, list(zip(axes, values, strict=True)))))
+            runs.append(_validate(apply_overrides(single, list(zip(axes, values, strict=True)))))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
     problems |= {} if problems else dict.fromkeys(_find_duplicate_sweep_values(runs, axes, scenario.sweep))
@@ -244,19 +253,19 @@ def _validate(raw: RawScenario) -> Scenario:
     """Validate a parsed scenario: first its structure, then each section, and then the combination of sections."""
     if raw.tree is None:
         raise ScenarioError(_sort_problems(raw.problems, raw.file))
-    report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), input_folder(raw.tree, raw.folder))
+    report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), get_input_folder(raw.tree, raw.folder))
     full_tree = raw.tree
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "sweep"} & full_tree.entries.keys():
         full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
     known = get_config_keys(Scenario)
-    root_location = full_tree.place if full_tree.place.file else SourceLocation(raw.file)
+    root_location = full_tree.location if full_tree.location.file else SourceLocation(raw.file)
     tree: MappingNode = full_tree
     raw_variants: tuple[variants.RawVariant, ...] = ()
     if "compare" in full_tree.entries:
-        tree, raw_variants, report.places = variants.extract_variants(full_tree, known, report)
+        tree, raw_variants, report.compare_indices = variants.extract_variants(full_tree, known, report)
     tree, search = searches.extract_search(tree, report) if "sweep" in tree.entries else (tree, None)
-    values, _ = read_keys(tree, known, (), root_location, report, complete=raw.complete)
+    values, _ = validate_keys(tree, known, (), root_location, report, complete=raw.complete)
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
         for name, spec in known.items():
@@ -264,10 +273,10 @@ def _validate(raw: RawScenario) -> Scenario:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
     for path, message in check_across_sections(valid):
-        if not is_accepted():
-            report.add(find_nearest_node(tree, path).place, path, message)
+        if not is_stored_input():
+            report.add_problem(find_nearest_node(tree, path).location, path, message)
     for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
-        report.add(find_nearest_node(full_tree, path).place, path, message)
+        report.add_problem(find_nearest_node(full_tree, path).location, path, message)
     built_variants: list[Variant] = []
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
@@ -281,7 +290,7 @@ def _validate(raw: RawScenario) -> Scenario:
     if search is not None:
         _check_search_bounds(raw, tree, search)
         valid["sweep"] = None  # Its lists are now part of the search space.
-    if report.words:
+    if report.expanded_shorthand:
         full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
     origin = ScenarioOrigin(
         file=raw.file, folder=raw.folder, tree=full_tree, variants=tuple(built_variants), search=search
@@ -296,14 +305,21 @@ def _build_variants(
     built: list[Variant] = []
     problems: dict[Problem, None] = {}
     for variant in raw_variants:
-        values = [*variant.values.items(), ("name", variants.build_run_name(name, variant))]
+        values = [*variant.overrides.items(), ("name", variants.build_run_name(name, variant))]
         try:
-            scenario = _validate(apply_values(replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY)), values))
+            scenario = _validate(
+                apply_overrides(replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS)), values)
+            )
         except ScenarioError as error:
-            problems.update(dict.fromkeys(replace(p, key=variant.key_in_compare(p.key)) for p in error.problems))
+            problems.update(dict.fromkeys(replace(p, key=variant.to_compare_key(p.key)) for p in error.problems))
         else:
             built.append(
-                Variant(position=variant.position, name=variant.name, says=variant.overridden_keys, scenario=scenario)
+                Variant(
+                    position=variant.position,
+                    name=variant.name,
+                    overridden_keys=variant.overridden_keys,
+                    scenario=scenario,
+                )
             )
     if problems:
         raise ScenarioError(_sort_problems(list(problems), raw.file))
@@ -313,10 +329,10 @@ def _build_variants(
 def _check_search_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
     """Raise ScenarioError if a bound or a listed value of a hyperparameter search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
-    base = replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY))
-    for key, node in search.ends:
+    base = replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS))
+    for key, node in search.values_to_validate:
         try:
-            _validate(apply_values(base, [(key, node)]))
+            _validate(apply_overrides(base, [(key, node)]))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
     if problems:
@@ -328,10 +344,10 @@ def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
     count = scenario.num_clients
     if count is None:
         return scenario
-    engine = replace(scenario.engine, nodes=scenario.nodes_for(count))
+    engine = replace(scenario.engine, nodes=scenario.count_nodes(count))
     # The default number of GPU hosts depends on the machine, so it stays open until the run starts.
-    if isinstance(engine, Ray | Processes) and requested_device(engine) == "cpu":
-        engine = replace(engine, hosts=scenario.hosts_for(count))
+    if isinstance(engine, RayEngine | MultiprocessEngine) and get_requested_device(engine) == "cpu":
+        engine = replace(engine, hosts=scenario.count_hosts(count))
     return replace(scenario, engine=engine)
 
 
@@ -340,12 +356,12 @@ def _find_sweep_problems(
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
         sweep = {**sweep, **search.ranges}
-        message = None if search.how.metric is None else check_rankable(search.how.metric)
+        message = None if search.options.metric is None else check_rankable(search.options.metric)
         if message is not None:
             yield ("sweep", "metric"), message
     for key in sweep:
         first = key.split(".")[0]
-        known = [name for name in get_config_keys(Scenario) if name not in OF_A_STUDY | {"folder"}]
+        known = [name for name in get_config_keys(Scenario) if name not in STUDY_SECTIONS | {"folder"}]
         if first not in known:
             yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
@@ -377,7 +393,7 @@ def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
 
     ordered = sorted(dict.fromkeys(problems), key=lambda p: (rank(p), p.line, p.column))
     return [
-        replace(p, key=escape_control_characters(p.key[:MAX_KEY]), message=escape_control_characters(p.message))
+        replace(p, key=escape_control_characters(p.key[:MAX_KEY_LENGTH]), message=escape_control_characters(p.message))
         for p in ordered
     ]
 
@@ -407,25 +423,25 @@ def _insert_provided_objects(raw: RawScenario) -> RawScenario:
 def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
     if isinstance(node, MappingNode):
         entries = {
-            name: MappingEntry(entry.key, _replace_object_references(entry.node, (*path, name)))
+            name: MappingEntry(entry.key_location, _replace_object_references(entry.node, (*path, name)))
             for name, entry in node.entries.items()
         }
-        return MappingNode(entries, node.place)
+        return MappingNode(entries, node.location)
     if isinstance(node, ListNode):
         return ListNode(
             tuple(_replace_object_references(item, (*path, str(number))) for number, item in enumerate(node.items)),
-            node.place,
+            node.location,
         )
-    if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT}:"):
+    if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT_PREFIX}:"):
         return node
     for option in _provided_objects.get():
         prefix = () if isinstance(option, str) else tuple(option[0].split("."))
         if prefix and path[: len(prefix)] == prefix:
-            value = _get_value_at_path(option[1], path[len(prefix) :], node.place)
-            hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
+            value = _get_value_at_path(option[1], path[len(prefix) :], node.location)
+            hashing: Hashing = "sample" if node.value.startswith(SAMPLED_PREFIX) else "all"
             # The reference must match, or this is a different object.
             if value is not None and str(resolve_object(value, None, hashing).text) == node.value:
-                return ScalarNode(ObjectText.of(node.value, value), node.place)
+                return ScalarNode(ObjectReference.from_object(node.value, value), node.location)
     return node
 
 

@@ -17,7 +17,7 @@ from fedsim.scenario.tree import (
     SourceLocation,
     expand_shorthand,
     find_node,
-    respell_keys,
+    normalize_key_spelling,
     to_plain_value,
 )
 from fedsim.scenario.types import get_allowed_values, get_config_keys, get_value_type
@@ -49,14 +49,14 @@ def merge_trees(
         override = expand_shorthand(override, allowed)
     if not isinstance(base, MappingNode) or not isinstance(override, MappingNode):
         return override
-    base = respell_keys(base, allowed, report.folder)
+    base = normalize_key_spelling(base, allowed, report.folder)
     # The tag that selects the config class can be in either mapping.
     scalars = {
         key: to_plain_value(e.node)
         for key, e in {**base.entries, **override.entries}.items()
         if isinstance(e.node, ScalarNode)
     }
-    override = respell_keys(override, allowed, report.folder, scalars)
+    override = normalize_key_spelling(override, allowed, report.folder, scalars)
     merged = (
         _keep_common_entries(base, override, annotation, report.folder)
         if _selects_another_class(base, override, annotation)
@@ -65,17 +65,21 @@ def merge_trees(
     for name, entry in override.entries.items():
         if name in merged:
             inner = get_value_type(annotation, scalars, name, report.folder)
-            entry = MappingEntry(entry.key, merge_trees(merged[name].node, entry.node, inner, report, (*path, name)))
+            entry = MappingEntry(
+                entry.key_location, merge_trees(merged[name].node, entry.node, inner, report, (*path, name))
+            )
         merged[name] = entry
-    return MappingNode(merged, base.place)
+    return MappingNode(merged, base.location)
 
 
 def _selects_another_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
     allowed = get_allowed_values(annotation)
-    if allowed.key is None or allowed.key not in override.entries:
+    if allowed.tag_key is None or allowed.tag_key not in override.entries:
         return False
-    before = to_plain_value(base.entries[allowed.key].node) if allowed.key in base.entries else allowed.otherwise
-    return before is not None and bool(before != to_plain_value(override.entries[allowed.key].node))
+    before = (
+        to_plain_value(base.entries[allowed.tag_key].node) if allowed.tag_key in base.entries else allowed.default_tag
+    )
+    return before is not None and bool(before != to_plain_value(override.entries[allowed.tag_key].node))
 
 
 def _keep_common_entries(
@@ -85,7 +89,7 @@ def _keep_common_entries(
     allowed = get_allowed_values(annotation)
     old, new = (
         allowed.choose_class(
-            {key: to_plain_value(e.node) for key, e in keys.entries.items() if key == allowed.key}, folder
+            {key: to_plain_value(e.node) for key, e in keys.entries.items() if key == allowed.tag_key}, folder
         )
         for keys in (base, override)
     )
@@ -95,7 +99,7 @@ def _keep_common_entries(
     shared = (
         name
         for name in before
-        if name != allowed.key and name in after and before[name].annotation == after[name].annotation
+        if name != allowed.tag_key and name in after and before[name].annotation == after[name].annotation
     )
     return {name: base.entries[name] for name in shared if name in base.entries}
 
@@ -103,15 +107,15 @@ def _keep_common_entries(
 def _merge_list_items(
     base: ListNode, override: MappingNode, annotation: Any, report: ValidationContext, path: tuple[str, ...]
 ) -> ListNode:
-    inner = get_allowed_values(annotation).item
+    inner = get_allowed_values(annotation).item_type
     items = list(base.items)
     for name, entry in override.entries.items():
         if int(name) < len(items):
             items[int(name)] = merge_trees(items[int(name)], entry.node, inner, report, (*path, name))
         else:
             numbers = f"its indices are 0 to {len(items) - 1}" if items else "it is empty"
-            report.add(entry.key, (*path, name), f"the list has no item {name}; {numbers}")
-    return ListNode(tuple(items), base.place)
+            report.add_problem(entry.key_location, (*path, name), f"the list has no item {name}; {numbers}")
+    return ListNode(tuple(items), base.location)
 
 
 def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
@@ -146,7 +150,7 @@ def find_tagged_keys(dotted: str, node: Node, get_type: Callable[[str], Any]) ->
     annotation = get_type(dotted)
     allowed = get_allowed_values(annotation)
     expanded = expand_shorthand(node, allowed)
-    if isinstance(expanded, MappingNode) and allowed.key in expanded.entries:
+    if isinstance(expanded, MappingNode) and allowed.tag_key in expanded.entries:
         yield dotted
     elif isinstance(node, MappingNode):
         for name, entry in node.entries.items():
@@ -156,14 +160,16 @@ def find_tagged_keys(dotted: str, node: Node, get_type: Callable[[str], Any]) ->
 def set_null(node: Node, path: Sequence[str]) -> Node:
     """Return a copy of a parsed YAML tree with the value at `path` set to null, if that value exists."""
     if not path:
-        return ScalarNode(None, node.place)
+        return ScalarNode(None, node.location)
     name, *rest = path
     if isinstance(node, MappingNode) and name in node.entries:
         entry = node.entries[name]
-        return MappingNode({**node.entries, name: MappingEntry(entry.key, set_null(entry.node, rest))}, node.place)
+        return MappingNode(
+            {**node.entries, name: MappingEntry(entry.key_location, set_null(entry.node, rest))}, node.location
+        )
     if isinstance(node, ListNode) and name.isdecimal() and int(name) < len(node.items):
         items = [set_null(item, rest) if k == int(name) else item for k, item in enumerate(node.items)]
-        return ListNode(tuple(items), node.place)
+        return ListNode(tuple(items), node.location)
     return node
 
 
@@ -173,7 +179,9 @@ def build_tree(values: Sequence[tuple[str, Node]], report: ValidationContext) ->
     for dotted, node in values:
         names = split_key(dotted)
         if not all(name.strip() for name in names):
-            report.add(node.place, (), f"{format_value(dotted)} is not a valid key; write it like strategy.beta")
+            report.add_problem(
+                node.location, (), f"{format_value(dotted)} is not a valid key; write it like strategy.beta"
+            )
             continue
         level = root
         for name in names[:-1]:
@@ -197,5 +205,5 @@ def split_key(dotted: str) -> list[str]:
 
 def _build_tree(level: dict[str, Any]) -> MappingNode:
     nodes = {name: _build_tree(value) if isinstance(value, dict) else value for name, value in level.items()}
-    entries = {name: MappingEntry(node.place, node) for name, node in nodes.items()}
-    return MappingNode(entries, next((node.place for node in nodes.values()), SourceLocation("")))
+    entries = {name: MappingEntry(node.location, node) for name, node in nodes.items()}
+    return MappingNode(entries, next((node.location for node in nodes.values()), SourceLocation("")))

@@ -68,27 +68,27 @@ _NAMES: dict[Any, str] = {
 }
 
 
-def describe(annotation: Any, limits: str = "") -> str:
+def describe_type(annotation: Any, limits: str = "") -> str:
     """Describe the values that a type annotation allows.
 
-    >>> describe(Annotated[int, at.Ge(1)] | Literal["auto"])
+    >>> describe_type(Annotated[int, at.Ge(1)] | Literal["auto"])
     "a whole number of at least 1 or 'auto'"
-    >>> describe(Annotated[list[Annotated[float, at.Gt(0), at.Le(1)]], at.MinLen(1)])
+    >>> describe_type(Annotated[list[Annotated[float, at.Gt(0), at.Le(1)]], at.MinLen(1)])
     'a list of at least 1 value (each a number above 0 and at most 1)'
     """
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return describe(parts[0], limits + _describe_limits(parts[0], parts[1:]))
+        return describe_type(parts[0], limits + _describe_limits(parts[0], parts[1:]))
     if origin is Literal:
         return join_with_or([format_value(value) for value in parts])
     if origin in (Union, UnionType):
-        return join_with_or(list(dict.fromkeys(describe(arm, limits) for arm in parts)))
+        return join_with_or(list(dict.fromkeys(describe_type(arm, limits) for arm in parts)))
     if origin is tuple and parts[-1] is not Ellipsis:
-        return f"a list of {len(parts)}: " + ", ".join(describe(part) for part in parts)
+        return f"a list of {len(parts)}: " + ", ".join(describe_type(part) for part in parts)
     if origin in (tuple, list):
-        return f"a list{limits} (each {describe(parts[0])})"
+        return f"a list{limits} (each {describe_type(parts[0])})"
     if origin is Mapping:
-        return f"a mapping{limits} (each value {describe(parts[1])})"
+        return f"a mapping{limits} (each value {describe_type(parts[1])})"
     return _NAMES.get(annotation, "a mapping") + ("" if annotation is NoneType else limits)
 
 

@@ -8,17 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import CapacityError, ScenarioError
-from fedsim.plugins.errors import place_of_error, wrap_user_error
+from fedsim.plugins.errors import locate_error, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import hash_object_contents
 from fedsim.plugins.reference import PluginRef
 from fedsim.scenario.scenario import Scenario
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 
-Objects = tuple[tuple[str, int, str], ...]
+ObjectFingerprints = tuple[tuple[str, int, str], ...]
 """For each plugin object without a source file: its dotted scenario key, its `id()` and a hash of its contents."""
 
-_objects_by_run: dict[str, Objects] = {}
+_objects_by_run: dict[str, ObjectFingerprints] = {}
 """The plugin objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
 
 
@@ -59,7 +59,7 @@ def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
     return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.must_be_sent]
 
 
-def list_unhashed_objects(scenario: Scenario) -> Objects:
+def fingerprint_unhashed_objects(scenario: Scenario) -> ObjectFingerprints:
     """Return the identity and a content hash of each plugin object that affects results but has no source file.
 
     Metric sinks are excluded, because they do not affect results.
@@ -74,7 +74,7 @@ def list_unhashed_objects(scenario: Scenario) -> Objects:
 
 def record_objects(run: str, scenario: Scenario) -> None:
     """Record which in-memory plugin objects a run uses, so that fedsim can later decide whether to reuse the run."""
-    _objects_by_run[run] = list_unhashed_objects(scenario)
+    _objects_by_run[run] = fingerprint_unhashed_objects(scenario)
 
 
 def used_same_objects(run: object, scenario: Scenario) -> bool:
@@ -82,7 +82,7 @@ def used_same_objects(run: object, scenario: Scenario) -> bool:
 
     If the scenario has such objects, this is False for a run that another process started.
     """
-    current = list_unhashed_objects(scenario)
+    current = fingerprint_unhashed_objects(scenario)
     return not current or (
         current == _objects_by_run.get(str(run)) and all(content_hash for _, _, content_hash in current)
     )
@@ -112,14 +112,15 @@ def reject_edited_plugins(scenario: Scenario) -> None:
     errors: dict[str, None] = {}  # Used as an ordered set.
     for key, plugin_ref in find_plugins(scenario).items():
         errors |= {
-            f"{key}: {file}: {read}": None for file in (plugin_ref.home.list_changed_files() if plugin_ref.home else ())
+            f"{key}: {file}: {read}": None
+            for file in (plugin_ref.import_folder.list_changed_files() if plugin_ref.import_folder else ())
         }
         errors |= {f"{key}: {file}: {imported}": None for file in plugin_ref.list_edited_files()}
     if errors:
         raise ScenarioError("\n".join(errors))
 
 
-def plugin_location_suffix(strategy: object) -> str:
+def format_plugin_location(strategy: object) -> str:
     """Return " after NAME (FILE:LINE)" for a message about a user-defined strategy, and "" for a built-in one."""
     return (
         f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.location})"
@@ -134,7 +135,7 @@ def explain_error(scenario: Scenario, error: Exception) -> Exception:
         too_large = CapacityError(describe_allocation_error())
         too_large.__cause__ = error
         return too_large
-    location, plugins = place_of_error(error), find_plugins(scenario)
+    location, plugins = locate_error(error), find_plugins(scenario)
     if not plugins or not location:
         return error
     references = (

@@ -16,38 +16,38 @@ from typing import Any, Literal, get_origin
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import get_item_type
-from fedsim.core.config.inputs import get_input_marker, place_of
-from fedsim.core.config.plain import options
-from fedsim.plugins.extension_point import WORD, ExtensionPoint, PluginConfig
-from fedsim.plugins.reference import ObjectText, PythonObject
+from fedsim.core.config.inputs import get_input_marker, resolve_path
+from fedsim.core.config.plain import get_config_options
+from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
+from fedsim.plugins.reference import ObjectReference, PythonObject
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.check import ValidationContext
 from fedsim.scenario.checks.variants import remove_sections
 from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, merge_trees, set_null
 from fedsim.scenario.messages import escape_control_characters, format_value
-from fedsim.scenario.scenario import OF_A_STUDY, Scenario, ScenarioOrigin
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin
 from fedsim.scenario.tree import (
     ListNode,
     MappingEntry,
     MappingNode,
     Node,
     ScalarNode,
-    Source,
+    SourceKind,
     SourceLocation,
-    UnreadableNode,
+    UnreadableValue,
     expand_all_shorthands,
     find_node,
-    is_broken,
-    respell_tree,
+    is_unreadable,
+    normalize_tree_spelling,
     to_builtin_types,
     to_plain_value,
 )
 from fedsim.scenario.types import get_allowed_values, get_config_keys, list_config_classes
 
-NO_FILE = "<dict>"
+DICT_FILE_NAME = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""
 
-PLAIN = frozenset({str, int, float, bool, type(None)})
+SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
 """The scalar types that can be stored in a scenario without conversion."""
 
 Overrides = Sequence[str | tuple[str, Any]]
@@ -83,7 +83,7 @@ def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str |
     """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
     report = ValidationContext()
     parsed = document.Document(_to_tree(mapping, (), report, Scenario), tuple(report.problems))
-    raw = _require_mapping(parsed, NO_FILE, os.path.abspath(folder if folder is not None else os.getcwd()))
+    raw = _require_mapping(parsed, DICT_FILE_NAME, os.path.abspath(folder if folder is not None else os.getcwd()))
     return _parse_and_apply_overrides(_merge_with_base(raw), overrides)
 
 
@@ -92,10 +92,10 @@ def reread_tree(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
     return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
 
-def _read_file(file: str, source: Source) -> document.Document:
+def _read_file(file: str, source: SourceKind) -> document.Document:
     try:
         with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
-            return document.read(stream.read(document.MAX_BYTES + 1), file, source)
+            return document.parse_document(stream.read(document.MAX_BYTES + 1), file, source)
     except (OSError, ValueError) as error:
         return document.Document(None, (Problem(file, 1, 1, "", _describe_read_error(file, error)),), complete=False)
 
@@ -125,7 +125,7 @@ def _require_mapping(parsed: document.Document, file: str, folder: str) -> RawSc
         return RawScenario(file, folder, None, tuple(problems), parsed.complete)
     if not isinstance(root, MappingNode):
         text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(to_plain_value(root))}"
-        return RawScenario(file, folder, None, (*problems, build_problem(root.place, "", text)), parsed.complete)
+        return RawScenario(file, folder, None, (*problems, build_problem(root.location, "", text)), parsed.complete)
     return RawScenario(file, folder, root, tuple(problems), parsed.complete)
 
 
@@ -140,7 +140,7 @@ def _merge_with_base(raw: RawScenario) -> RawScenario:
         return replace(
             raw,
             tree=tree,
-            problems=(*raw.problems, build_problem(entry.node.place, "extends", message)),
+            problems=(*raw.problems, build_problem(entry.node.location, "extends", message)),
             complete=False,
         )
 
@@ -149,8 +149,8 @@ def _merge_with_base(raw: RawScenario) -> RawScenario:
         return reject(f"must be the name of a scenario file, got {format_value(name)}")
     if not name.isprintable():
         return reject(f"there is no such file: {format_value(name)}")
-    parent_folder = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
-    file = os.path.normpath(place_of(name, parent_folder))
+    parent_folder = os.path.dirname(raw.file) if raw.file != DICT_FILE_NAME else raw.folder
+    file = os.path.normpath(resolve_path(name, parent_folder))
     if os.path.realpath(file) == os.path.realpath(raw.file):
         return reject("a scenario cannot extend itself")
     if not os.path.isfile(file):
@@ -162,7 +162,7 @@ def _merge_with_base(raw: RawScenario) -> RawScenario:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
         return reject(f"{file} extends another file; only one level is allowed")
-    own_folder, base_folder = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
+    own_folder, base_folder = get_input_folder(raw.tree, raw.folder), get_input_folder(base.tree, folder)
     base_tree = base.tree if own_folder == base_folder else _resolve_paths(base.tree, base_folder)
     report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
     merged = merge_trees(remove_sections(base_tree, "folder"), tree, Scenario, report)
@@ -178,7 +178,7 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
         """Resolve the input paths in one node. Inside `compare:` or `sweep:` (`in_study`), keys can be dotted."""
         if isinstance(node, MappingNode):
             base_entries = overridden.entries if isinstance(overridden, MappingNode) else {}
-            merged, entries = MappingNode({**base_entries, **node.entries}, node.place), {}
+            merged, entries = MappingNode({**base_entries, **node.entries}, node.location), {}
             for name, entry in node.entries.items():
                 kind = _find_child_type(annotation, merged, name, folder)
                 if in_study and kind is None:
@@ -186,8 +186,8 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
                 else:
                     base_value = base_entries[name].node if name in base_entries else None
                     value = resolve(entry.node, kind or get_item_type(annotation, name), base_value, in_study=in_study)
-                entries[name] = MappingEntry(entry.key, value)
-            return MappingNode(entries, node.place)
+                entries[name] = MappingEntry(entry.key_location, value)
+            return MappingNode(entries, node.location)
         if isinstance(node, ListNode):
             kinds = (get_item_type(annotation, str(number)) for number in range(len(node.items)))
             # A list where the type allows none holds the values of a sweep.
@@ -195,35 +195,37 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
                 resolve(item, annotation if kind is Any else kind, overridden, in_study=in_study)
                 for item, kind in zip(node.items, kinds, strict=True)
             )
-            return ListNode(tuple(items), node.place)
-        if not isinstance(node.value, str) or is_broken(node):
+            return ListNode(tuple(items), node.location)
+        if not isinstance(node.value, str) or is_unreadable(node):
             return node
         if (
-            annotation == WORD
+            annotation == REFERENCE_FIELD
             or get_origin(annotation) is Literal
             or get_allowed_values(annotation).extension_point is not None
         ):
             file, colon, name = node.value.partition(".py:")
-            return ScalarNode(f"{place_of(f'{file}.py', folder)}:{name}", node.place) if colon else node
-        marker, path = get_input_marker(annotation), os.fspath(place_of(node.value, folder))
+            return ScalarNode(f"{resolve_path(f'{file}.py', folder)}:{name}", node.location) if colon else node
+        marker, path = get_input_marker(annotation), os.fspath(resolve_path(node.value, folder))
         return (
-            node if marker is None or (marker.or_name and not os.path.lexists(path)) else ScalarNode(path, node.place)
+            node
+            if marker is None or (marker.or_name and not os.path.lexists(path))
+            else ScalarNode(path, node.location)
         )
 
     sections = {
         name: MappingEntry(
-            entry.key, resolve(entry.node, _get_type_at(tree, folder, name), in_study=name in OF_A_STUDY)
+            entry.key_location, resolve(entry.node, _get_type_at(tree, folder, name), in_study=name in STUDY_SECTIONS)
         )
         for name, entry in tree.entries.items()
     }
-    return MappingNode(sections, tree.place)
+    return MappingNode(sections, tree.location)
 
 
-def input_folder(tree: MappingNode, folder: str) -> str:
+def get_input_folder(tree: MappingNode, folder: str) -> str:
     """Return the folder for a scenario's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
     value = to_plain_value(given.node) if given is not None else None
-    return os.path.normpath(place_of(value, folder)) if isinstance(value, str) else folder
+    return os.path.normpath(resolve_path(value, folder)) if isinstance(value, str) else folder
 
 
 def _get_type_at(tree: Node, folder: str, dotted: str) -> Any:
@@ -231,8 +233,8 @@ def _get_type_at(tree: Node, folder: str, dotted: str) -> Any:
     annotation: Any = Scenario
     for depth, name in enumerate(names := dotted.split(".")):
         parent = find_node(tree, names[:depth])
-        inner = get_allowed_values(annotation).item if name.isdecimal() else None
-        annotation = inner or _find_child_type(annotation, parent or MappingNode({}, tree.place), name, folder)
+        inner = get_allowed_values(annotation).item_type if name.isdecimal() else None
+        annotation = inner or _find_child_type(annotation, parent or MappingNode({}, tree.location), name, folder)
     return annotation
 
 
@@ -249,7 +251,7 @@ def _list_candidate_types(annotation: Any, keys: MappingNode, name: str, folder:
     members = (
         [chosen]
         if chosen and name in get_config_keys(chosen)
-        else [*(get_allowed_values(annotation).members or {}).values()]
+        else [*(get_allowed_values(annotation).config_classes or {}).values()]
     )
     return [get_config_keys(cls)[name].annotation for cls in members if name in get_config_keys(cls)]
 
@@ -277,20 +279,20 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
                 build_problem(location, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
             )
             continue
-        parsed = document.read(text.encode("utf-8", "replace"), "--set", "--set")
+        parsed = document.parse_document(text.encode("utf-8", "replace"), "--set", "--set")
         if parsed.problems:
             problems.extend(build_problem(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
         values.append((dotted.strip(), _set_location(parsed.root or ScalarNode(None, location), location)))
     raw = replace(raw, problems=tuple(problems))
-    return apply_values(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
+    return apply_overrides(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
 
 
 def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
     """Replace alternative key spellings, such as `normalize`, in a merged scenario with the standard ones."""
     if raw.tree is None:
         return raw
-    tree = respell_tree(raw.tree, Scenario, input_folder(raw.tree, raw.folder))
+    tree = normalize_tree_spelling(raw.tree, Scenario, get_input_folder(raw.tree, raw.folder))
     assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
@@ -302,18 +304,20 @@ def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
     existing = raw.tree.entries.get(key) if raw.tree is not None else None
     if allowed.extension_point is None or not isinstance(node, ScalarNode) or not isinstance(node.value, PythonObject):
         return node
-    retained_keys = allowed.extension_point.beside(node.value.target)
+    retained_keys = allowed.extension_point.get_kept_keys(node.value.target)
     if existing is None or not isinstance(existing.node, MappingNode) or not retained_keys:
         return node
     entries = {name: entry for name, entry in existing.node.entries.items() if name in retained_keys}
-    return MappingNode({str(allowed.key): MappingEntry(node.place, node), **entries}, node.place)
+    return MappingNode({str(allowed.tag_key): MappingEntry(node.location, node), **entries}, node.location)
 
 
 def _get_expected_type(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     """Return the type annotation at a dotted key, and the plugin extension point if that key names a plugin."""
     tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
     parent_values = get_allowed_values(_get_type_at(tree, raw.folder, parent) if parent else Scenario)
-    return _get_type_at(tree, raw.folder, dotted), parent_values.extension_point if parent_values.key == last else None
+    return _get_type_at(
+        tree, raw.folder, dotted
+    ), parent_values.extension_point if parent_values.tag_key == last else None
 
 
 def _format_override(option: str | tuple[str, Any]) -> str:
@@ -324,10 +328,13 @@ def _format_override(option: str | tuple[str, Any]) -> str:
     """
     text = option if isinstance(option, str) else f"{option[0]}={format_value(option[1])}"
     text = re.sub(r"://[^/\s]*@", "://***@", text)
-    return escape_control_characters(text if len(text) <= MAX_OPTION else f"{text[:MAX_OPTION]}...") or "''"
+    return (
+        escape_control_characters(text if len(text) <= MAX_OVERRIDE_LENGTH else f"{text[:MAX_OVERRIDE_LENGTH]}...")
+        or "''"
+    )
 
 
-MAX_OPTION = 80
+MAX_OVERRIDE_LENGTH = 80
 """The maximum number of characters of a `--set` override that an error message quotes."""
 
 
@@ -341,14 +348,14 @@ def _set_location(node: Node, location: SourceLocation) -> Node:
     return ScalarNode(node.value, location)
 
 
-def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
+def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
     """Return a copy of a parsed scenario with (dotted key, value) overrides applied.
 
     A mapping that selects a config class, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
     """
     if raw.tree is None:
         return raw
-    report = ValidationContext(list(raw.problems), folder=input_folder(raw.tree, raw.folder))
+    report = ValidationContext(list(raw.problems), folder=get_input_folder(raw.tree, raw.folder))
     merged: Node = raw.tree
     for part in group_by_depth(values):
         for dotted, node in part:
@@ -359,7 +366,7 @@ def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawSce
     return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
 
 
-def plain_text(text: str) -> Any:
+def parse_yaml_text(text: str) -> Any:
     """Parse YAML text into dicts, lists and scalars, by the same rules as a scenario file.
 
     Parameters
@@ -372,14 +379,14 @@ def plain_text(text: str) -> Any:
 
     Examples
     --------
-    >>> plain_text("{lr: 0.1, hidden: [32]}")
+    >>> parse_yaml_text("{lr: 0.1, hidden: [32]}")
     {'lr': 0.1, 'hidden': [32]}
     """
-    root = document.read(text.encode(), "", "--set").root
+    root = document.parse_document(text.encode(), "", "--set").root
     return None if root is None else to_plain_value(root)
 
 
-def as_plain(value: Any, key: str) -> Any:
+def convert_to_yaml_value(value: Any, key: str) -> Any:
     """Convert a Python value to the strings, numbers, lists and dicts that a scenario file would contain.
 
     Parameters
@@ -397,7 +404,7 @@ def as_plain(value: Any, key: str) -> Any:
 
     Examples
     --------
-    >>> as_plain({"hidden": (32, 16)}, "model")
+    >>> convert_to_yaml_value({"hidden": (32, 16)}, "model")
     {'hidden': [32, 16]}
     """
     report = ValidationContext()
@@ -415,46 +422,46 @@ def _to_tree(
     extension_point: ExtensionPoint | None = None,
 ) -> Node:
     """Convert a Python value to a tree like that of parsed YAML. `extension_point` recognizes plugin objects."""
-    location = SourceLocation(NO_FILE)
-    if type(value) in PLAIN:
+    location = SourceLocation(DICT_FILE_NAME)
+    if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)
     allowed = get_allowed_values(annotation)
     extension_point = extension_point or allowed.extension_point
-    if isinstance(value, ObjectText):
+    if isinstance(value, ObjectReference):
         return ScalarNode(PythonObject(value.target), location)
-    has_tag = isinstance(value, Mapping) and allowed.key in value
+    has_tag = isinstance(value, Mapping) and allowed.tag_key in value
     if (
         extension_point is not None
-        and extension_point.takes is not None
+        and extension_point.accepts_value is not None
         and not has_tag
-        and extension_point.takes(value)
+        and extension_point.accepts_value(value)
     ):
         return ScalarNode(PythonObject(value), location)
     value = to_builtin_types(value)
     if isinstance(value, str | int | float | None):
         return ScalarNode(value, location)
     if len(path) > document.MAX_DEPTH:
-        report.add(location, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
+        report.add_problem(location, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
     elif is_dataclass(value) and (type(value) in list_config_classes(Scenario) or isinstance(value, PluginConfig)):
-        return _to_tree(options(value), path, report, annotation)
+        return _to_tree(get_config_options(value), path, report, annotation)
     elif isinstance(value, Mapping):
         entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
-                candidates = type(inner) not in PLAIN and _list_candidate_types(
+                candidates = type(inner) not in SCALAR_TYPES and _list_candidate_types(
                     annotation, MappingNode(entries, location), key, report.folder
                 )
-                tag_extension_point = allowed.extension_point if key == allowed.key else None
+                tag_extension_point = allowed.extension_point if key == allowed.tag_key else None
                 kind = candidates[0] if candidates else None
                 entries[str(key)] = MappingEntry(
                     location, _to_tree(inner, (*path, key), report, kind, tag_extension_point)
                 )
             else:
-                report.add(location, path, f"a key must be text, got {format_value(key)}")
+                report.add_problem(location, path, f"a key must be text, got {format_value(key)}")
         return MappingNode(entries, location)
     elif isinstance(value, Sequence) and not isinstance(value, bytes | bytearray):
-        items = (_to_tree(v, (*path, str(k)), report, allowed.item) for k, v in enumerate(value))
+        items = (_to_tree(v, (*path, str(k)), report, allowed.item_type) for k, v in enumerate(value))
         return ListNode(tuple(items), location)
     else:
         return ScalarNode(PythonObject(value), location)
-    return ScalarNode(UnreadableNode(), location)
+    return ScalarNode(UnreadableValue(), location)

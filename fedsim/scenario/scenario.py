@@ -10,8 +10,8 @@ from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 
 from fedsim import data, models
 from fedsim.compression import AnyCodec
-from fedsim.core import ClientData, LocalWork
-from fedsim.core.config.plain import LATER
+from fedsim.core import ClientData, LocalTrainingConfig
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
@@ -31,21 +31,21 @@ from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
     DEFAULT_NODES,
     AnyStrategy,
-    Auto,
-    Checkpoint,
+    AutoEngine,
+    CheckpointConfig,
+    EarlyStoppingConfig,
     Engine,
-    Evaluate,
+    EvaluationConfig,
     MemoryOptions,
-    Probe,
-    Processes,
-    Ray,
-    Stop,
+    MultiprocessEngine,
+    ProbeConfig,
+    RayEngine,
 )
 from fedsim.scenario.tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
-OF_A_STUDY = frozenset({"compare", "sweep", "card", "figure"})
+STUDY_SECTIONS = frozenset({"compare", "sweep", "card", "figure"})
 """The scenario sections that describe a set of runs (a study), such as a sweep. A single run ignores them."""
 
 
@@ -59,13 +59,13 @@ class Variant:
     ----------
     position : the entry's index in the list.
     name : the entry's label in tables and plots.
-    says : the dotted keys that the entry overrides.
+    overridden_keys : the dotted keys that the entry overrides.
     scenario : the complete scenario with the overrides applied.
     """
 
     position: int
     name: str
-    says: tuple[str, ...]
+    overridden_keys: tuple[str, ...]
     scenario: Scenario
 
 
@@ -94,24 +94,24 @@ class Scenario:
     """The seed from which every random draw of the run is derived."""
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The number of training rounds."""
-    data: Annotated[Any, OneOf("dataset", data.catalogue, data_plugin.EXTENSION_POINT)]
+    data: Annotated[Any, OneOf("dataset", data.get_catalog, data_plugin.EXTENSION_POINT)]
     """The dataset and its partition over the clients."""
-    model: Annotated[Any, OneOf("name", models.catalogue, model_plugin.EXTENSION_POINT)]
+    model: Annotated[Any, OneOf("name", models.get_catalog, model_plugin.EXTENSION_POINT)]
     """The model that the clients train."""
-    client: LocalWork = field(default_factory=LocalWork)
+    client: LocalTrainingConfig = field(default_factory=LocalTrainingConfig)
     """Local training: what each participating client does in a round."""
     participation: AnyParticipation = field(default_factory=Full)
     """Client availability and sampling: which clients participate in each round."""
     strategy: AnyStrategy = field(default_factory=FedAvg)
     """The aggregation strategy: how the server turns the clients' updates into a model update."""
-    evaluate: Evaluate = field(default_factory=Evaluate)
+    evaluate: EvaluationConfig = field(default_factory=EvaluationConfig)
     """When and on which data the global model is evaluated."""
-    engine: Engine = field(default_factory=Auto)
+    engine: Engine = field(default_factory=AutoEngine)
     """Where the clients train: in one process, in worker processes, or on Ray or Flower. On CPUs, only `nodes` affects
     the results."""
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     """Where metrics are written: the results database and experiment trackers."""
-    checkpoint: Checkpoint | None = None
+    checkpoint: CheckpointConfig | None = None
     """When checkpoints are saved. With null, a checkpoint is saved only when the run is interrupted."""
     on_client_error: Literal["fail", "drop"] = "fail"
     """What to do if a client raises an error or returns an invalid update: `fail` stops the run, and `drop` counts the
@@ -119,9 +119,9 @@ class Scenario:
     """
     on_divergence: Literal["stop", "continue"] = "stop"
     """Whether to stop or continue when the global model contains NaN or infinity."""
-    stop: Stop | None = None
+    stop: EarlyStoppingConfig | None = None
     """Early stopping: conditions that end the run before its last round."""
-    probe: Probe | None = None
+    probe: ProbeConfig | None = None
     """Periodically estimate the bias and variance of the server's update."""
     devices: Devices | None = None
     """The speed of the clients' devices, and how the server handles stragglers."""
@@ -152,14 +152,14 @@ class Scenario:
     """Describes a paper's experiment for `fedsim reproduce`: the source, the claims to test and a shorter version."""
     figure: Figure | None = None
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
-    server: AnyServer = field(default_factory=RoundServer, metadata=LATER)
+    server: AnyServer = field(default_factory=RoundServer, metadata=ADDED_LATER)
     """How the server waits for clients: in synchronous rounds (`rounds`), or asynchronously with a buffer of updates
-    (`buffered`)."""
+    (`buffered_server`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: ScenarioOrigin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
-    personal: AnyPersonalMethod | None = field(default=None, metadata=LATER)
+    personal: AnyPersonalMethod | None = field(default=None, metadata=ADDED_LATER)
     """Personalization: each client keeps some layers, or a second model. With null, all clients use the global model.
     See [the guide](how-to/personalization.md).
     """
@@ -170,7 +170,7 @@ class Scenario:
 
         If the model declares private parameters and `personal` is not set, the clients keep those and train as usual.
         """
-        if self.personal is None and self.model.private_patterns:
+        if self.personal is None and self.model.private_tensor_patterns:
             return PersonalMethod(method="private parameters")
         return self.personal
 
@@ -189,14 +189,14 @@ class Scenario:
         return count
 
     @property
-    def buffered(self) -> BufferedServer | None:
+    def buffered_server(self) -> BufferedServer | None:
         """The `server:` section if the server is asynchronous, otherwise None."""
         return self.server if isinstance(self.server, BufferedServer) else None
 
     @property
     def expected_targets(self) -> str | None:
         """The kind of targets that `task.loss` expects, or None if the scenario names no loss."""
-        return None if self.task is None or self.task.loss is None else self.task.loss.answers
+        return None if self.task is None or self.task.loss is None else self.task.loss.model_output_kind
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
@@ -208,11 +208,11 @@ class Scenario:
         return loaded if self.validation is None else use_validation_set(loaded, self.validation, self.seed)
 
     @property
-    def rescales(self) -> bool:
+    def rescales_stored_updates(self) -> bool:
         """Whether stored client updates are rescaled to the current learning rate before they are used."""
-        return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.constant_rate
+        return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.has_constant_lr
 
-    def nodes_for(self, num_clients: int) -> int:
+    def count_nodes(self, num_clients: int) -> int:
         """Return the number of nodes (groups of clients): `engine.nodes` if given, else min(4, num_clients).
 
         Flower's built-in strategies need one node per client. That is their default if only the data sets the number.
@@ -221,11 +221,11 @@ class Scenario:
             return self.engine.nodes or num_clients
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 
-    def hosts_for(self, num_clients: int) -> int | Literal["auto"]:
+    def count_hosts(self, num_clients: int) -> int | Literal["auto"]:
         """Return the number of worker processes: `engine.hosts` if given, else min(2, nodes).
 
         The result is 1 for engines other than `processes` and `ray`.
         """
-        if not isinstance(self.engine, Ray | Processes):
+        if not isinstance(self.engine, RayEngine | MultiprocessEngine):
             return 1
-        return self.engine.hosts or min(DEFAULT_HOSTS, self.nodes_for(num_clients))
+        return self.engine.hosts or min(DEFAULT_HOSTS, self.count_nodes(num_clients))

@@ -10,12 +10,12 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from fedsim.core.config.plain import plain_value
-from fedsim.core.config.spelling import ALIASES, field_name
+from fedsim.core.config.plain import serialize_config_value
+from fedsim.core.config.spelling import ALIASES, resolve_field_name
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.scenario.check import build_validator
 from fedsim.scenario.checks.searches import SearchOptions, SearchRange
-from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
+from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME_LENGTH
 from fedsim.scenario.messages import get_length_limits
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.types import (
@@ -28,14 +28,14 @@ from fedsim.scenario.types import (
 )
 
 Schema = dict[str, Any]
-Things = Sequence[type]
-REFERENCE = "reference"
+PluginClasses = Sequence[type]
+PLUGIN_SCHEMA_TITLE = "reference"
 """The title of the JSON subschema that matches any plugin reference."""
-SHORT = "short"
+SHORTHAND_SCHEMA_TITLE = "short"
 """The title of the JSON subschemas for shorthands: a name without options, or options without a name."""
 
 
-def json_schema(things: Things = ()) -> Schema:
+def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
     """Return the JSON Schema of scenario files, which editors use for completion and error checking.
 
     The schema uses draft 7, which editors support best. A file with `extends:` may omit any key inside its sections, so
@@ -43,7 +43,7 @@ def json_schema(things: Things = ()) -> Schema:
 
     Parameters
     ----------
-    things : the config classes of plugins whose options the schema should include.
+    plugin_classes : the config classes of plugins whose options the schema should include.
 
     Returns
     -------
@@ -55,7 +55,7 @@ def json_schema(things: Things = ()) -> Schema:
     ['name', 'rounds', 'data', 'model']
     """
     definitions: dict[str, Schema] = {}
-    schema = _build_object_schema(Scenario, definitions, None, things)
+    schema = _build_object_schema(Scenario, definitions, None, plugin_classes)
     compare_list = next(choice for choice in schema["properties"]["compare"]["anyOf"] if "items" in choice)
     compare_list["items"] = {"anyOf": [compare_list["items"], _build_variant_schema(schema["properties"])]}
     schema["properties"]["sweep"]["anyOf"].insert(1, _build_search_schema())
@@ -80,7 +80,7 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     overridable = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in overridable.items()}
-    strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).members or {}).values()
+    strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).config_classes or {}).values()
     options = sorted({name for cls in strategies for name in (*get_config_keys(cls), *_list_aliases(cls))})
     dotted = rf"^({'|'.join(overridable)})\."
     return {
@@ -89,7 +89,7 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
         "type": "object",
         "propertyNames": {"anyOf": [{"enum": ["name", *overridable, *options]}, {"pattern": dotted}]},
         "required": ["name"],
-        "properties": {"name": {"type": "string", "minLength": 1, "maxLength": MAX_NAME}, **partial_sections},
+        "properties": {"name": {"type": "string", "minLength": 1, "maxLength": MAX_NAME_LENGTH}, **partial_sections},
         "not": {"propertyNames": {"enum": options}},
     }
 
@@ -106,9 +106,9 @@ def _build_search_schema() -> Schema:
 def _build_partial_section_schema(key: str, schema: Schema) -> Schema:
     """Return the schema of a section that overrides another one and may therefore omit any key."""
     allowed = get_allowed_values(get_config_keys(Scenario)[key].annotation)
-    if not allowed.structured:
+    if not allowed.allows_config:
         return schema
-    extra_types = [] if allowed.spelled is None else ["string"]
+    extra_types = [] if allowed.name_expander is None else ["string"]
     return _build_string_schema(schema["description"]) | {"type": ["object", "array", "null", *extra_types]}
 
 
@@ -116,12 +116,12 @@ def _build_string_schema(description: str) -> Schema:
     return {"type": "string", "description": description}
 
 
-def schema_text(things: Things = ()) -> str:
+def dump_json_schema(plugin_classes: PluginClasses = ()) -> str:
     """Return the JSON Schema of scenario files as text, as it is stored in scenarios/schema.json.
 
     Parameters
     ----------
-    things : the config classes of plugins whose options the schema should include.
+    plugin_classes : the config classes of plugins whose options the schema should include.
 
     Returns
     -------
@@ -129,14 +129,14 @@ def schema_text(things: Things = ()) -> str:
 
     Examples
     --------
-    >>> json.loads(schema_text())["title"]
+    >>> json.loads(dump_json_schema())["title"]
     'fedsim scenario'
     """
-    return json.dumps(json_schema(things), indent=1, ensure_ascii=False) + "\n"
+    return json.dumps(json_schema(plugin_classes), indent=1, ensure_ascii=False) + "\n"
 
 
 def _build_object_schema(
-    cls: type, definitions: dict[str, Schema], tag: str | None = None, plugin_classes: Things = ()
+    cls: type, definitions: dict[str, Schema], tag: str | None = None, plugin_classes: PluginClasses = ()
 ) -> Schema:
     texts = read_field_docstrings(cls)
     properties: dict[str, Schema] = {}
@@ -162,41 +162,45 @@ def _build_object_schema(
 
 def _list_aliases(cls: type) -> list[str]:
     """Return the alternative spellings that a config class accepts."""
-    return [alias for alias in ALIASES if field_name(alias, get_config_keys(cls)) != alias]
+    return [alias for alias in ALIASES if resolve_field_name(alias, get_config_keys(cls)) != alias]
 
 
 def _annotate_schema(schema: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
     """Add a key's description and default to its JSON Schema. A $ref is wrapped in allOf, as draft 7 requires."""
     extra: Schema = {"description": text} if text else {}
     if not required:
-        default = plain_value(key.factory() if key.factory else key.default)
+        default = serialize_config_value(key.factory() if key.factory else key.default)
         extra |= {"default": default} if default is not None else {}
     if not extra:
         return schema
     return {"allOf": [schema], **extra} if "$ref" in schema else {**schema, **extra}
 
 
-def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: Things = ()) -> Schema:
+def _build_key_schema(
+    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses = ()
+) -> Schema:
     choices: list[Schema] = []
-    if allowed.members is not None:
-        known = [*allowed.members.values(), *_select_plugin_configs(allowed, plugin_classes)]
-        members = [_build_reference(cls, definitions, allowed.key, plugin_classes) for cls in known]
-        if allowed.extension_point is not None and allowed.key is not None:
-            members.append(_build_plugin_schema(allowed.key, allowed.extension_point, plugin_classes))
+    if allowed.config_classes is not None:
+        known = [*allowed.config_classes.values(), *_select_plugin_configs(allowed, plugin_classes)]
+        members = [_build_reference(cls, definitions, allowed.tag_key, plugin_classes) for cls in known]
+        if allowed.extension_point is not None and allowed.tag_key is not None:
+            members.append(_build_plugin_schema(allowed.tag_key, allowed.extension_point, plugin_classes))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
-        if allowed.spelled is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
-            choices.append({"title": SHORT, "type": "string", "examples": list(allowed.members)})
-        if allowed.otherwise is not None:
+        if allowed.name_expander is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
+            choices.append(
+                {"title": SHORTHAND_SCHEMA_TITLE, "type": "string", "examples": list(allowed.config_classes)}
+            )
+        if allowed.default_tag is not None:
             choices.append(_build_default_choice_schema(allowed, definitions, plugin_classes))
-    if allowed.item is not None:
+    if allowed.item_type is not None:
         items: Schema = {
             "type": "array",
-            "items": _build_key_schema(get_allowed_values(allowed.item), definitions, plugin_classes),
+            "items": _build_key_schema(get_allowed_values(allowed.item_type), definitions, plugin_classes),
         }
-        shortest = get_length_limits(allowed.marks)[0]
+        shortest = get_length_limits(allowed.length_constraints)[0]
         choices.append({**items, "minItems": shortest} if shortest else items)
-    if allowed.leaf is not None:
-        leaf = json.loads(_dump_leaf_schema(build_validator(allowed.leaf)))
+    if allowed.leaf_type is not None:
+        leaf = json.loads(_dump_leaf_schema(build_validator(allowed.leaf_type)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
@@ -208,19 +212,19 @@ def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
 
 
 def _build_default_choice_schema(
-    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: Things
+    allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses
 ) -> Schema:
     """Return the JSON Schema for a section that omits its `kind` or `name`, and so uses the default config class."""
-    assert allowed.members is not None, "only a key with several config classes has a default class"
-    schema = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, plugin_classes) | {
-        "title": SHORT
-    }
-    schema["properties"].pop(allowed.key)
-    others = [name for name in schema.pop("required") if name != allowed.key]
+    assert allowed.config_classes is not None, "only a key with several config classes has a default class"
+    schema = _build_object_schema(
+        allowed.config_classes[str(allowed.default_tag)], definitions, allowed.tag_key, plugin_classes
+    ) | {"title": SHORTHAND_SCHEMA_TITLE}
+    schema["properties"].pop(allowed.tag_key)
+    others = [name for name in schema.pop("required") if name != allowed.tag_key]
     return schema | ({"required": others} if others else {})
 
 
-def _select_plugin_configs(allowed: AllowedValues, plugin_classes: Things) -> list[type]:
+def _select_plugin_configs(allowed: AllowedValues, plugin_classes: PluginClasses) -> list[type]:
     """Return the plugin config classes that can be used for a given scenario key."""
     return [
         cls
@@ -229,7 +233,7 @@ def _select_plugin_configs(allowed: AllowedValues, plugin_classes: Things) -> li
     ]
 
 
-def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_classes: Things) -> Schema:
+def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_classes: PluginClasses) -> Schema:
     """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
     reference: Schema = {"type": "string", "pattern": ":"}
     listed = [
@@ -239,9 +243,9 @@ def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_class
     ]
     if listed:
         reference["not"] = {"enum": listed}
-    text = f"A plugin ({extension_point.what}): ./file.py:Name or package.module:Name."
+    text = f"A plugin ({extension_point.description}): ./file.py:Name or package.module:Name."
     return {
-        "title": REFERENCE,
+        "title": PLUGIN_SCHEMA_TITLE,
         "description": text,
         "type": "object",
         "required": [key],
@@ -249,7 +253,9 @@ def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_class
     }
 
 
-def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None, plugin_classes: Things = ()) -> Schema:
+def _build_reference(
+    cls: type, definitions: dict[str, Schema], tag: str | None, plugin_classes: PluginClasses = ()
+) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
     if issubclass(cls, PluginConfig):
         # A slash would be a separator in a JSON pointer.

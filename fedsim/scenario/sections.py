@@ -12,12 +12,12 @@ from typing import Annotated, Any, Literal
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.config.tagged import OneOf, Tagged
 from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as strategy_plugin
 
-AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, strategy_plugin.EXTENSION_POINT)]
+AnyStrategy = Annotated[Any, OneOf("name", strategies.get_catalog, strategy_plugin.EXTENSION_POINT)]
 """The type of a strategy config. Concrete strategies have a `name` field, which the abstract `Rule` lacks."""
 
 DEFAULT_NODES = 4
@@ -27,7 +27,7 @@ Device = Literal["cpu", "cuda", "auto"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluate:
+class EvaluationConfig:
     """When the global model is evaluated on the test set, and whether it is also evaluated per client.
 
     For example: `evaluate: {every: 5, clients: all}`.
@@ -35,31 +35,31 @@ class Evaluate:
 
     every: Count = 10
     """The number of rounds between evaluations. Round 0 and the last round are always evaluated."""
-    clients: Count | Literal["all"] | None = field(default=None, metadata=LATER)
+    clients: Count | Literal["all"] | None = field(default=None, metadata=ADDED_LATER)
     """Also evaluate the global model separately for each client: for `all` clients, or for a fixed random sample of
     this size. Each client uses its own test split (`data.test_per_client`) if there is one, or else its training data.
     The task's first metric is reported as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile. It is also
     reported by decile of the participation probability, from _p1 (least available) to _p10."""
-    personal_epochs: Count | None = field(default=None, metadata=LATER)
+    personal_epochs: Count | None = field(default=None, metadata=ADDED_LATER)
     """Fine-tune a copy of the model on each client's data for this many epochs, and report its metrics as
     personal_<metric>_mean and so on. Fine-tuning starts from the global model, or from the client's personal model if
     there is one. The copies are discarded and do not affect training."""
-    batch_size: Count | None = field(default=None, metadata=LATER)
+    batch_size: Count | None = field(default=None, metadata=ADDED_LATER)
     """The number of examples that are evaluated at once. The default is 512 if their inputs, activations and outputs
     need at most 512 MiB. Otherwise it is as many as fit into 64 MiB on a CPU or 512 MiB on a GPU. It can change the
     rounding of the reported metrics, but not the training."""
-    last_seen: bool = field(default=False, metadata=LATER)
+    last_seen: bool = field(default=False, metadata=ADDED_LATER)
     """Also evaluate the model with which each client finished its last training, as last_seen_<metric>_mean and so on.
     Every client that has taken part then stores a copy of the shared parameters.
     """
-    held_out: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    held_out: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of the clients, drawn at random, that never train. They are removed from every cohort and have no
     weight in the objective. Their metrics are reported separately, as client_<metric>_held_out and
     personal_<metric>_held_out."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Serial:
+class SerialEngine:
     """Train all clients in the main process. Every other engine gives bitwise identical results.
 
     For example: `engine: {kind: serial}`.
@@ -69,14 +69,14 @@ class Serial:
     nodes: Count | None = None
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
     and so affects rounding. The default is min(4, clients)."""
-    device: Device | None = field(default=None, metadata=LATER)
+    device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
-    deterministic: bool = field(default=True, metadata=LATER)
+    deterministic: bool = field(default=True, metadata=ADDED_LATER)
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class HostClass:
+class HostGroup:
     """A group of Ray workers (hosts) on one type of machine, and the client groups (nodes) that must run there.
 
     For example: `engine: {kind: ray, address: auto, classes: [{nodes: [0, 1], resources: {phones: 1}}]}`.
@@ -92,7 +92,7 @@ class HostClass:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Processes:
+class MultiprocessEngine:
     """Train the clients in worker processes on this machine. This starts faster and uses less memory than Ray.
 
     For example: `engine: {kind: processes, hosts: 4}`.
@@ -105,22 +105,22 @@ class Processes:
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
     the default and `auto` are one per GPU."""
-    device: Device | None = field(default=None, metadata=LATER)
+    device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
-    deterministic: bool = field(default=True, metadata=LATER)
+    deterministic: bool = field(default=True, metadata=ADDED_LATER)
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if there are more worker processes than groups of clients."""
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
             yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
 
 
-RESERVED_RESOURCES = "is for custom resources only; each host takes one CPU, and gpus_per_host sets its GPUs"
+RESERVED_RESOURCES_MESSAGE = "is for custom resources only; each host takes one CPU, and gpus_per_host sets its GPUs"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ray:
+class RayEngine:
     """Train the clients in Ray workers, on this machine or on a Ray cluster.
 
     For example: `engine: {kind: ray, address: auto, hosts: 4}`.
@@ -133,17 +133,17 @@ class Ray:
     hosts: Count | Literal["auto"] | None = None
     """The number of Ray workers, from 1 to `nodes`. `auto` is one per core. The default is min(2, nodes). On GPUs, the
     default and `auto` are as many workers as the GPUs allow."""
-    device: Device | None = field(default=None, metadata=LATER)
+    device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
-    deterministic: bool = field(default=True, metadata=LATER)
+    deterministic: bool = field(default=True, metadata=ADDED_LATER)
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
     gpus_per_host: Annotated[float, Ge(0)] = 0.0
     """The number of GPUs that each Ray worker reserves. A fraction lets several workers share a GPU. With 0, the
     workers of a GPU run divide the GPUs among themselves."""
     resources: Mapping[str, Annotated[float, Gt(0)]] = field(default_factory=dict)
     """The custom Ray resources that each worker requires, for example {big: 1}."""
-    classes: tuple[HostClass, ...] = ()
+    classes: tuple[HostGroup, ...] = ()
     """Run some groups of clients (nodes) on particular types of machines, each type with its own workers. `hosts` gives
     the number of workers for all other nodes."""
     capacity_timeout_s: Annotated[float, Gt(0)] = 300.0
@@ -153,18 +153,20 @@ class Ray:
     another cluster."""
 
     @property
-    def placed(self) -> bool:
+    def needs_specific_resources(self) -> bool:
         """Whether the run needs a specific number of workers, GPUs or custom resources, and not just any free core."""
-        return isinstance(self.hosts, int) or requested_device(self) != "cpu" or bool(self.resources or self.classes)
+        return (
+            isinstance(self.hosts, int) or get_requested_device(self) != "cpu" or bool(self.resources or self.classes)
+        )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for Ray options that are invalid or contradict each other."""
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
             yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
         if self.gpus_per_host > 1 and self.gpus_per_host != int(self.gpus_per_host):
             yield "gpus_per_host", f"must be a whole number if it is above 1, got {self.gpus_per_host}"
         if {"CPU", "GPU", "memory"} & set(self.resources):
-            yield "resources", RESERVED_RESOURCES
+            yield "resources", RESERVED_RESOURCES_MESSAGE
         yield from self._find_host_group_problems()
         if self.address.startswith("ray://"):
             yield (
@@ -181,7 +183,7 @@ class Ray:
         group_of_node: dict[int, int] = {}
         for k, group in enumerate(self.classes):
             if {"CPU", "GPU", "memory"} & set(group.resources):
-                yield f"classes.{k}.resources", RESERVED_RESOURCES
+                yield f"classes.{k}.resources", RESERVED_RESOURCES_MESSAGE
             if group.hosts > len(group.nodes):
                 text = f"must not exceed the number of nodes in this class ({len(group.nodes)}), got {group.hosts}"
                 yield f"classes.{k}.hosts", text
@@ -203,7 +205,7 @@ def _is_host_and_port(text: str) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Auto:
+class AutoEngine:
     """Choose the faster engine: one process for a small run, or else worker processes on this machine.
 
     fedsim chooses when the run starts, from the cores, the GPUs and the predicted work, and reports its choice. With an
@@ -218,22 +220,22 @@ class Auto:
     and so affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, if several are used: 1 to `nodes`. The default is one per core or GPU."""
-    device: Device | None = field(default=None, metadata=LATER)
+    device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
-    deterministic: bool = field(default=True, metadata=LATER)
+    deterministic: bool = field(default=True, metadata=ADDED_LATER)
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
     address: str | None = None
     """The Ray cluster to run on: `auto` (this machine's cluster) or host:port. With null, fedsim runs locally."""
-    gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
+    gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
     """The number of GPUs that each Ray worker reserves. A fraction lets several workers share a GPU."""
 
     @property
-    def on_ray(self) -> Ray | None:
+    def equivalent_ray_engine(self) -> RayEngine | None:
         """The equivalent Ray engine if `address` or `gpus_per_host` is given, else None."""
         if self.address is None and not self.gpus_per_host:
             return None
-        return Ray(
+        return RayEngine(
             nodes=self.nodes,
             hosts=self.hosts,
             device=self.device,
@@ -242,13 +244,15 @@ class Auto:
             gpus_per_host=self.gpus_per_host,
         )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for engine options that are invalid or contradict each other."""
-        yield from (self.on_ray or Processes(nodes=self.nodes, hosts=self.hosts)).problems()
+        yield from (
+            self.equivalent_ray_engine or MultiprocessEngine(nodes=self.nodes, hosts=self.hosts)
+        ).find_problems()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Flower:
+class FlowerEngine:
     """Run on Flower's own simulation engine. It is slower and is meant for comparison with Flower.
 
     For example: `engine: {kind: flower}`.
@@ -259,32 +263,34 @@ class Flower:
     """The number of Flower nodes, each of which trains a group of clients. The default is min(4, clients)."""
 
 
-Engine = Annotated[Auto | Serial | Processes | Ray | Flower, Tagged("kind")]
+Engine = Annotated[AutoEngine | SerialEngine | MultiprocessEngine | RayEngine | FlowerEngine, Tagged("kind")]
 
 
-def requested_device(engine: Engine) -> Device:
+def get_requested_device(engine: Engine) -> Device:
     """Return the device (`cpu`, `cuda` or `auto`) that an engine config requests for training.
 
-    >>> requested_device(Serial()), requested_device(Ray(gpus_per_host=0.5)), requested_device(Auto(device="auto"))
+    >>> get_requested_device(SerialEngine()), get_requested_device(RayEngine(gpus_per_host=0.5)), get_requested_device(AutoEngine(device="auto"))
     ('cpu', 'cuda', 'auto')
     """
-    if isinstance(engine, Flower):
+    if isinstance(engine, FlowerEngine):
         return "cpu"
-    return engine.device or ("cuda" if isinstance(engine, Auto | Ray) and engine.gpus_per_host > 0 else "cpu")
+    return engine.device or (
+        "cuda" if isinstance(engine, AutoEngine | RayEngine) and engine.gpus_per_host > 0 else "cpu"
+    )
 
 
 def is_deterministic(engine: Engine) -> bool:
     """Return whether an engine config allows only deterministic GPU kernels."""
-    return isinstance(engine, Flower) or engine.deterministic
+    return isinstance(engine, FlowerEngine) or engine.deterministic
 
 
-def as_serial(engine: Auto | Processes | Ray) -> Serial:
+def to_serial_engine(engine: AutoEngine | MultiprocessEngine | RayEngine) -> SerialEngine:
     """Return a config for the serial (single-process) engine with the same nodes and device as another engine."""
-    return Serial(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic)
+    return SerialEngine(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Checkpoint:
+class CheckpointConfig:
     """Save checkpoints, from which `fedsim resume` continues with bitwise identical results.
 
     For example: `checkpoint: {every: 50, keep: 3}`.
@@ -298,7 +304,7 @@ class Checkpoint:
     """Where checkpoints are saved: a folder that every worker can reach, or an fsspec URL (s3://...). The default is
     inside the run's folder."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the checkpoint path is a URL with a protocol that fsspec does not support."""
         if self.path is not None and "://" in self.path:
             from fsspec import available_protocols
@@ -309,7 +315,7 @@ class Checkpoint:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Stop:
+class EarlyStoppingConfig:
     """Early stopping. The run ends as soon as any of these conditions is met.
 
     For example: `stop: {metric: test_accuracy, target: 0.9}`.
@@ -329,7 +335,7 @@ class Stop:
     max_bytes: Count | None = None
     """Stop when the total number of bytes sent, uplink plus downlink, reaches this value."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for early stopping conditions that are incomplete."""
         watched = any(reason is not None for reason in (self.target, self.patience, self.worse_than))
         if watched and self.metric is None:
@@ -337,12 +343,12 @@ class Stop:
             yield "metric", f"is missing; {subject} a metric to monitor"
         if self.metric is not None and not watched:
             yield "metric", f"also give target or patience, to define when {self.metric} stops the run"
-        if self == Stop():
+        if self == EarlyStoppingConfig():
             yield "", "has no condition; give metric with target or patience, max_virtual_s, or max_bytes"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Probe:
+class ProbeConfig:
     """Estimate the bias and variance of the server's update by resampling a round's cohort many times.
 
     For example: `probe: {every: 10, draws: 500}`.
@@ -354,7 +360,7 @@ class Probe:
     """The number of cohorts to sample for each estimate of the update's bias and variance."""
     betas: Annotated[tuple[Annotated[float, Ge(0)], ...], MinLen(1)] = (0.5,)
     """Also estimate the bias and variance that FedStale would have with each of these values of beta."""
-    family: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = field(default=None, metadata=LATER)
+    family: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """Also estimate the bias and variance that these strategies would have. Write them as under `compare:`. The default
     is all strategies that are linear in the client updates. For strategies listed here, a closed form replaces sampling
     where one exists."""

@@ -13,27 +13,27 @@ from fedsim.scenario.tree import SourceLocation, find_nearest_node, find_node
 
 
 @dataclass(frozen=True)
-class Sourced:
+class ValueWithSource:
     """A scenario value together with where it was set.
 
     Attributes
     ----------
     value : the value, as a number, string, list or dict.
     source : "file", "base", "--set", "sweep" or "default".
-    place : the file, line and column, or None for a default.
+    location : the file, line and column, or None for a default.
 
     Examples
     --------
-    >>> Sourced(0.1, "default").source
+    >>> ValueWithSource(0.1, "default").source
     'default'
     """
 
     value: Any
     source: str
-    place: SourceLocation | None = None
+    location: SourceLocation | None = None
 
 
-def sources(scenario: Scenario) -> dict[str, Sourced]:
+def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     """Return every value of a scenario together with where it was set, such as the file or a `--set` option.
 
     Parameters
@@ -47,7 +47,7 @@ def sources(scenario: Scenario) -> dict[str, Sourced]:
     Examples
     --------
     >>> from fedsim.scenario import from_dict
-    >>> values = sources(from_dict({"name": "x", "rounds": 1, "data": {"dataset": "quadratic", "centers": [[0.0]]},
+    >>> values = get_value_sources(from_dict({"name": "x", "rounds": 1, "data": {"dataset": "quadratic", "centers": [[0.0]]},
     ...                            "model": {"name": "point", "init": [1.0]}}, ["rounds=2"]))
     >>> [(values[key].value, values[key].source) for key in ("name", "rounds", "client.lr")]
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
@@ -55,7 +55,9 @@ def sources(scenario: Scenario) -> dict[str, Sourced]:
     values = {}
     for path, value in _iterate_leaves(to_mapping(scenario)):
         node = find_node(scenario.origin.tree, path) if scenario.origin is not None else None
-        values[".".join(path)] = Sourced(value, node.place.source, node.place) if node else Sourced(value, "default")
+        values[".".join(path)] = (
+            ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
+        )
     return values
 
 
@@ -71,7 +73,7 @@ def _iterate_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tu
         yield path, value
 
 
-def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
+def add_source_locations(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     """Add FILE:LINE:COL to each line of an error, so that the user can find the setting in the scenario.
 
     Parameters
@@ -88,7 +90,7 @@ def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     >>> from fedsim.scenario import from_dict
     >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
     ...                       "model": {"name": "linear"}})
-    >>> print(placed(scenario, ScenarioError("rounds: is too small")))
+    >>> print(add_source_locations(scenario, ScenarioError("rounds: is too small")))
     <dict>:1:1: rounds: is too small
     """
     if error.problems or scenario.origin is None:
@@ -99,7 +101,7 @@ def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     for line in str(error).splitlines():
         key, colon, message = line.partition(": ")
         has_key = bool(colon) and key.split(".")[0] in sections and " " not in key
-        location = find_nearest_node(origin.tree, key.split(".")).place if has_key else origin.tree.place
+        location = find_nearest_node(origin.tree, key.split(".")).location if has_key else origin.tree.location
         problems.append(
             Problem(
                 location.file or origin.file,

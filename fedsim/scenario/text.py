@@ -8,9 +8,9 @@ from typing import Any
 
 import yaml
 
-from fedsim.core.config.plain import plain_value
+from fedsim.core.config.plain import serialize_config_value
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.yaml_reader import resolve
+from fedsim.scenario.yaml_reader import parse_scalar
 
 
 def to_mapping(scenario: Scenario) -> dict[str, Any]:
@@ -32,7 +32,7 @@ def to_mapping(scenario: Scenario) -> dict[str, Any]:
     >>> to_mapping(scenario)["data"]["clients"]
     4
     """
-    mapping = plain_value(scenario)
+    mapping = serialize_config_value(scenario)
     assert isinstance(mapping, dict)
     return mapping
 
@@ -55,7 +55,7 @@ def _represent_float(dumper: yaml.SafeDumper, value: float) -> yaml.ScalarNode:
 
 def _represent_string(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
     # PyYAML quotes strings by the rules of YAML 1.1, but 1e-3 and 0o17 are numbers in YAML 1.2.
-    style = None if isinstance(resolve(value), str) else "'"
+    style = None if isinstance(parse_scalar(value), str) else "'"
     if not value.isprintable():  # Only double quotes preserve all kinds of line breaks.
         style = '"'
     # libyaml rejects subclasses of str, and a subclass's own __str__ can return different text.
@@ -87,11 +87,11 @@ def dump(scenario: Scenario) -> str:
     >>> dump(scenario).splitlines()[0]
     'name: demo'
     """
-    mapping = {key: value for key, value in plain_value(scenario, preset=False).items() if value is not None}
+    mapping = {key: value for key, value in serialize_config_value(scenario, preset=False).items() if value is not None}
     return yaml.dump(mapping, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
 
 
-def slug(name: str) -> str:
+def slugify(name: str) -> str:
     """Return a lowercase ASCII form of a name that is safe as a folder name.
 
     Parameters
@@ -104,7 +104,7 @@ def slug(name: str) -> str:
 
     Examples
     --------
-    >>> slug("FedStale, β = 0.5 / digits!")
+    >>> slugify("FedStale, β = 0.5 / digits!")
     'fedstale-0.5-digits'
     """
     ascii_text = unicodedata.normalize("NFKD", name).encode("ascii", "ignore").decode().lower()

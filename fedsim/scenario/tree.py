@@ -10,13 +10,13 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.core.config.plain import options
-from fedsim.core.config.spelling import ALIASES, field_name
-from fedsim.plugins.extension_point import PluginConfig, is_plain
+from fedsim.core.config.plain import get_config_options
+from fedsim.core.config.spelling import ALIASES, resolve_field_name
+from fedsim.plugins.extension_point import PluginConfig, is_plain_value
 from fedsim.plugins.reference import PythonObject
 from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys
 
-Source = Literal["file", "base", "--set", "sweep", "default"]
+SourceKind = Literal["file", "base", "--set", "sweep", "default"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +26,10 @@ class SourceLocation:
     file: str
     line: int = 1
     column: int = 1
-    source: Source = "file"
+    source: SourceKind = "file"
 
 
-class UnreadableNode(str):
+class UnreadableValue(str):
     """A placeholder for a YAML value that could not be parsed. Validation skips it, because it is already reported."""
 
     __slots__ = ()
@@ -40,7 +40,7 @@ class ScalarNode:
     """A parsed string, number, boolean, null or Python object, with its location in the scenario file."""
 
     value: str | int | float | bool | PythonObject | None
-    place: SourceLocation
+    location: SourceLocation
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,14 +48,14 @@ class ListNode:
     """A parsed YAML list, with its location in the scenario file."""
 
     items: tuple[Node, ...]
-    place: SourceLocation
+    location: SourceLocation
 
 
 @dataclass(frozen=True, slots=True)
 class MappingEntry:
     """One value of a parsed YAML mapping, with the location of its key in the scenario file."""
 
-    key: SourceLocation
+    key_location: SourceLocation
     node: Node
 
 
@@ -64,7 +64,7 @@ class MappingNode:
     """A parsed YAML mapping with string keys, with its location in the scenario file."""
 
     entries: Mapping[str, MappingEntry]
-    place: SourceLocation
+    location: SourceLocation
 
 
 Node = ScalarNode | ListNode | MappingNode
@@ -86,7 +86,7 @@ def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
     ...     {"a": MappingEntry(SourceLocation("f", 1, 1), ScalarNode(3, SourceLocation("f", 1, 4)))},
     ...     SourceLocation("f"),
     ... )
-    >>> [find_nearest_node(tree, path).place.column for path in (["a"], ["a", "b"], ["c"])]
+    >>> [find_nearest_node(tree, path).location.column for path in (["a"], ["a", "b"], ["c"])]
     [4, 4, 1]
     """
     for name in path:
@@ -99,9 +99,9 @@ def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
     return node
 
 
-def is_broken(node: Node) -> bool:
+def is_unreadable(node: Node) -> bool:
     """Return whether a node is a placeholder for a YAML value that could not be parsed."""
-    return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableNode)
+    return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableValue)
 
 
 def find_node(node: Node, path: Sequence[str]) -> Node | None:
@@ -115,21 +115,21 @@ def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
 
     Other nodes are returned unchanged.
     """
-    if not isinstance(node, ScalarNode) or is_broken(node):
+    if not isinstance(node, ScalarNode) or is_unreadable(node):
         return node
     if isinstance(node.value, PythonObject):
         if allowed.extension_point is not None:
-            return expand_object(node.value, node.place, str(allowed.key))
+            return expand_object(node.value, node.location, str(allowed.tag_key))
         target = node.value.target
-        if type(target) not in (allowed.members or {}).values():
+        if type(target) not in (allowed.config_classes or {}).values():
             return node
-        field_values = {name: _to_builtin_recursively(value) for name, value in options(target).items()}
-        return as_node(field_values, node.place)  # A plugin's options can be dataclasses that the plugin defines.
+        field_values = {name: _to_builtin_recursively(value) for name, value in get_config_options(target).items()}
+        return to_node(field_values, node.location)  # A plugin's options can be dataclasses that the plugin defines.
     expanded = allowed.expand_bare_name(node.value) if isinstance(node.value, str) else None
-    return node if expanded is None else as_node(expanded, node.place)
+    return node if expanded is None else to_node(expanded, node.location)
 
 
-def respell_keys(
+def normalize_key_spelling(
     node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
     """Replace alternative key spellings in one mapping, such as `normalize`, with its config class's field names.
@@ -141,29 +141,31 @@ def respell_keys(
         return node
     cls = allowed.choose_class({**_collect_scalars(node), **(tags or {})}, folder)
     known = get_config_keys(cls) if cls is not None else {}
-    names = {key: field_name(key, known) for key in node.entries}
+    names = {key: resolve_field_name(key, known) for key in node.entries}
     return MappingNode(
-        {key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place
+        {key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.location
     )
 
 
-def respell_tree(node: Node, annotation: Any, folder: str) -> Node:
+def normalize_tree_spelling(node: Node, annotation: Any, folder: str) -> Node:
     """Replace alternative key spellings, such as `normalize`, with the field names throughout a parsed scenario."""
     if not _has_alias(node):
         return node
     allowed = get_allowed_values(annotation)
-    if isinstance(node, ListNode) and allowed.item is not None:
-        return ListNode(tuple(respell_tree(item, allowed.item, folder) for item in node.items), node.place)
+    if isinstance(node, ListNode) and allowed.item_type is not None:
+        return ListNode(
+            tuple(normalize_tree_spelling(item, allowed.item_type, folder) for item in node.items), node.location
+        )
     if not isinstance(node, MappingNode) or (cls := allowed.choose_class(_collect_scalars(node), folder)) is None:
         return node
     known = get_config_keys(cls)
     entries = {
-        name: MappingEntry(entry.key, respell_tree(entry.node, known[name].annotation, folder))
+        name: MappingEntry(entry.key_location, normalize_tree_spelling(entry.node, known[name].annotation, folder))
         if name in known
         else entry
-        for name, entry in respell_keys(node, allowed, folder).entries.items()
+        for name, entry in normalize_key_spelling(node, allowed, folder).entries.items()
     }
-    return MappingNode(entries, node.place)
+    return MappingNode(entries, node.location)
 
 
 def _has_alias(node: Node) -> bool:
@@ -185,11 +187,13 @@ def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> Ma
 
 def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
     allowed = get_allowed_values(annotation)
-    if isinstance(node, ListNode) and allowed.item is not None:
-        return ListNode(tuple(_expand_recursively(item, allowed.item, folder) for item in node.items), node.place)
+    if isinstance(node, ListNode) and allowed.item_type is not None:
+        return ListNode(
+            tuple(_expand_recursively(item, allowed.item_type, folder) for item in node.items), node.location
+        )
     if isinstance(node, ScalarNode) and isinstance(node.value, str):
         node = expand_shorthand(node, allowed)
-    if not isinstance(node, MappingNode) or allowed.members is None:
+    if not isinstance(node, MappingNode) or allowed.config_classes is None:
         return node
     cls = allowed.choose_class(_collect_scalars(node), folder)
     known = get_config_keys(cls) if cls is not None else {}
@@ -197,9 +201,11 @@ def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
     for name, entry in node.entries.items():
         child_values = get_allowed_values(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
-        if child_values is not None and (child_values.members is not None or child_values.item is not None):
-            entries[name] = MappingEntry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
-    return MappingNode(entries, node.place)
+        if child_values is not None and (child_values.config_classes is not None or child_values.item_type is not None):
+            entries[name] = MappingEntry(
+                entry.key_location, _expand_recursively(entry.node, known[name].annotation, folder)
+            )
+    return MappingNode(entries, node.location)
 
 
 def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
@@ -214,10 +220,10 @@ def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> M
             name: ScalarNode(PythonObject(field_values[name]), location)
             for name in _find_plugin_fields(type(target), field_values)
         }
-        if all(name in nested_plugins or is_plain(value) for name, value in field_values.items()):
+        if all(name in nested_plugins or is_plain_value(value) for name, value in field_values.items()):
             plugin = PythonObject(type(target))
             entries = {
-                name: MappingEntry(location, nested_plugins.get(name) or as_node(value, location))
+                name: MappingEntry(location, nested_plugins.get(name) or to_node(value, location))
                 for name, value in field_values.items()
             }
     return MappingNode({key: MappingEntry(location, ScalarNode(plugin, location)), **entries}, location)
@@ -234,23 +240,23 @@ def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[
         if (
             allowed.extension_point is None
             or isinstance(value, PluginConfig)
-            or type(value) in (allowed.members or {}).values()
+            or type(value) in (allowed.config_classes or {}).values()
         ):
             continue
         if is_dataclass(value) or callable(value):
             yield name
 
 
-def as_node(value: Any, location: SourceLocation) -> Node:
+def to_node(value: Any, location: SourceLocation) -> Node:
     """Convert a Python value to a tree like that of parsed YAML, with the same source location for all nodes."""
     if is_dataclass(value) and not isinstance(value, type):
-        value = options(value)
+        value = get_config_options(value)
     if isinstance(value, Mapping):
         return MappingNode(
-            {name: MappingEntry(location, as_node(inner, location)) for name, inner in value.items()}, location
+            {name: MappingEntry(location, to_node(inner, location)) for name, inner in value.items()}, location
         )
     if isinstance(value, list | tuple):
-        return ListNode(tuple(as_node(inner, location) for inner in value), location)
+        return ListNode(tuple(to_node(inner, location) for inner in value), location)
     return ScalarNode(value, location)
 
 

@@ -35,48 +35,48 @@ class AllowedValues:
 
     Attributes
     ----------
-    key, members : the tag key, and the config classes by tag. An untagged class has key None and is stored under "".
-    item, sequence : for a list of mappings, the type of the items and the type of the list.
-    leaf : the type of all other allowed values, or None.
-    marks : the constraints on the length of a list of mappings.
+    tag_key, config_classes : the tag key, and the config classes by tag. An untagged class has key None and is stored under "".
+    item_type, sequence_type : for a list of mappings, the type of the items and the type of the list.
+    leaf_type : the type of all other allowed values, or None.
+    length_constraints : the constraints on the length of a list of mappings.
     extension_point : the extension point, if the key accepts plugins.
-    spelled : a function that expands a shorthand such as `fedavg` into its mapping.
-    otherwise : the tag to assume if a mapping has none. It is the tag of the key's default.
-    structured : whether the key allows a config mapping or a list of them.
+    name_expander : a function that expands a shorthand such as `fedavg` into its mapping.
+    default_tag : the tag to assume if a mapping has none. It is the tag of the key's default.
+    allows_config : whether the key allows a config mapping or a list of them.
     """
 
-    key: str | None = None
-    members: Mapping[str, type] | None = None
-    item: Any = None
-    sequence: type = tuple
-    leaf: Any = None
-    marks: tuple[Any, ...] = ()
+    tag_key: str | None = None
+    config_classes: Mapping[str, type] | None = None
+    item_type: Any = None
+    sequence_type: type = tuple
+    leaf_type: Any = None
+    length_constraints: tuple[Any, ...] = ()
     extension_point: ExtensionPoint | None = None
-    spelled: Callable[[str], Mapping[str, Any]] | None = None
-    otherwise: str | None = None
-    structured: bool = field(init=False)
+    name_expander: Callable[[str], Mapping[str, Any]] | None = None
+    default_tag: str | None = None
+    allows_config: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "structured", self.members is not None or self.item is not None)
+        object.__setattr__(self, "allows_config", self.config_classes is not None or self.item_type is not None)
 
     def choose_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
         """Return the config class that a mapping selects by its `kind` or `name`, or None if there is none.
 
         Plugin paths are resolved against `folder`.
         """
-        if self.members is None:
+        if self.config_classes is None:
             return None
-        if self.key is None:
-            return self.members[""]
-        tag = mapping.get(self.key, self.otherwise)
-        if isinstance(tag, str) and tag in self.members:
-            return self.members[tag]
+        if self.tag_key is None:
+            return self.config_classes[""]
+        tag = mapping.get(self.tag_key, self.default_tag)
+        if isinstance(tag, str) and tag in self.config_classes:
+            return self.config_classes[tag]
         if self.extension_point is None or not self.extension_point.is_plugin_name(tag):
             return None
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
             return self.extension_point.resolve_config_class(
-                tag, folder, [key for key in mapping if key != self.key], "none"
+                tag, folder, [key for key in mapping if key != self.tag_key], "none"
             )
         except InvalidPluginError:  # Validation reports this error.
             return None
@@ -90,10 +90,10 @@ class AllowedValues:
 
         If the key also accepts plain values, only the name of a config class or a plugin is a shorthand.
         """
-        if self.spelled is None or not isinstance(name, str):
+        if self.name_expander is None or not isinstance(name, str):
             return None
-        known = self.leaf in (None, NoneType) or name in (self.members or {})
-        return self.spelled(name) if known or self.is_plugin_name(name) else None
+        known = self.leaf_type in (None, NoneType) or name in (self.config_classes or {})
+        return self.name_expander(name) if known or self.is_plugin_name(name) else None
 
 
 @dataclass(frozen=True)
@@ -132,7 +132,7 @@ def get_config_keys(cls: type) -> dict[str, ConfigKey]:
 
 def _mark_default_member(annotation: Any, default: Any) -> Any:
     """Record in a key's type annotation which config class is its default, if the key allows several."""
-    tag = getattr(default, get_allowed_values(annotation).key or "", None) if is_dataclass(default) else None
+    tag = getattr(default, get_allowed_values(annotation).tag_key or "", None) if is_dataclass(default) else None
     return Annotated[annotation, DefaultTag(tag)] if isinstance(tag, str) else annotation
 
 
@@ -141,7 +141,7 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     """Analyze a type annotation and return the kinds of values that a scenario key of this type accepts.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
-    >>> sorted(get_allowed_values(ServerOptimizer | None).members), get_allowed_values(ServerOptimizer | None).leaf
+    >>> sorted(get_allowed_values(ServerOptimizer | None).config_classes), get_allowed_values(ServerOptimizer | None).leaf_type
     (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'yogi'], <class 'NoneType'>)
     """
     origin = get_origin(annotation)
@@ -151,28 +151,30 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
         default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
         if tagged is not None:
             one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
-            expander = one_of.spelled or partial(_expand_name_to_mapping, tagged.key)
+            expander = one_of.expand_shorthand or partial(_expand_name_to_mapping, tagged.key)
             return AllowedValues(
                 tagged.key,
-                tagged.members(inner),
+                tagged.get_members(inner),
                 extension_point=_get_extension_point(one_of),
-                spelled=expander,
-                otherwise=default_tag,
+                name_expander=expander,
+                default_tag=default_tag,
             )
         allowed = get_allowed_values(inner)
-        if not allowed.structured:
-            return AllowedValues(leaf=annotation)
-        return replace(allowed, marks=(*allowed.marks, *marks), otherwise=default_tag)
+        if not allowed.allows_config:
+            return AllowedValues(leaf_type=annotation)
+        return replace(allowed, length_constraints=(*allowed.length_constraints, *marks), default_tag=default_tag)
     if origin in (Union, UnionType):
         return reduce(_merge_allowed_values, (get_allowed_values(arm) for arm in get_args(annotation)))
     if origin in (list, tuple):
         parts = get_args(annotation)
-        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_allowed_values(parts[0]).structured:
-            return AllowedValues(item=parts[0], sequence=origin)
-        return AllowedValues(leaf=annotation)
+        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_allowed_values(
+            parts[0]
+        ).allows_config:
+            return AllowedValues(item_type=parts[0], sequence_type=origin)
+        return AllowedValues(leaf_type=annotation)
     if isinstance(annotation, type) and is_dataclass(annotation):
         return AllowedValues(None, {"": annotation})
-    return AllowedValues(leaf=annotation)
+    return AllowedValues(leaf_type=annotation)
 
 
 def _expand_name_to_mapping(key: str, name: str) -> Mapping[str, Any]:
@@ -180,17 +182,17 @@ def _expand_name_to_mapping(key: str, name: str) -> Mapping[str, Any]:
 
 
 def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
-    assert not (a.members and b.members), "a union of mappings needs one Tagged marker around it"
-    leaves = [part.leaf for part in (a, b) if part.leaf is not None]
+    assert not (a.config_classes and b.config_classes), "a union of mappings needs one Tagged marker around it"
+    leaves = [part.leaf_type for part in (a, b) if part.leaf_type is not None]
     return AllowedValues(
-        a.key or b.key,
-        a.members or b.members,
-        a.item if a.item is not None else b.item,
-        a.sequence if a.item is not None else b.sequence,
+        a.tag_key or b.tag_key,
+        a.config_classes or b.config_classes,
+        a.item_type if a.item_type is not None else b.item_type,
+        a.sequence_type if a.item_type is not None else b.sequence_type,
         reduce(or_, leaves) if leaves else None,
-        (*a.marks, *b.marks),
+        (*a.length_constraints, *b.length_constraints),
         a.extension_point or b.extension_point,
-        a.spelled or b.spelled,
+        a.name_expander or b.name_expander,
     )
 
 
@@ -212,8 +214,8 @@ def map_keys_to_paths(root: type) -> dict[str, str]:
     paths: dict[str, str] = {}
     sections = {section: get_allowed_values(key.annotation) for section, key in get_config_keys(root).items()}
     # Untagged sections come first, because their keys exist whatever else is selected.
-    for section, allowed in sorted(sections.items(), key=lambda item: item[1].key is not None):
-        for cls in (allowed.members or {}).values():
+    for section, allowed in sorted(sections.items(), key=lambda item: item[1].tag_key is not None):
+        for cls in (allowed.config_classes or {}).values():
             for name in get_config_keys(cls):
                 paths.setdefault(name, f"{section}.{name}")
     return paths
@@ -243,8 +245,8 @@ def list_config_classes(root: type) -> frozenset[type]:
 def _list_member_classes(annotation: Any) -> list[type]:
     allowed = get_allowed_values(annotation)
     return [
-        *(allowed.members or {}).values(),
-        *(_list_member_classes(allowed.item) if allowed.item is not None else []),
+        *(allowed.config_classes or {}).values(),
+        *(_list_member_classes(allowed.item_type) if allowed.item_type is not None else []),
     ]
 
 
@@ -264,8 +266,8 @@ _FIELD_DOCSTRINGS = WeakKeyDictionary[type, dict[str, str]]()
 def read_field_docstrings(cls: type) -> dict[str, str]:
     """Return the docstring under each field of a config class, inherited ones included.
 
-    >>> from fedsim.scenario import Checkpoint
-    >>> read_field_docstrings(Checkpoint)["every"]
+    >>> from fedsim.scenario import CheckpointConfig
+    >>> read_field_docstrings(CheckpointConfig)["every"]
     'The number of rounds between checkpoints.'
     """
     texts: dict[str, str] = {}

@@ -22,9 +22,9 @@ from fedsim.scenario.tree import (
     MappingNode,
     Node,
     ScalarNode,
-    Source,
+    SourceKind,
     SourceLocation,
-    UnreadableNode,
+    UnreadableValue,
     to_plain_value,
 )
 
@@ -32,7 +32,7 @@ MAX_BYTES = 16 * 1024 * 1024
 MAX_DEPTH = 100
 MAX_PROBLEMS = 200
 MAX_VALUES = 2_000_000
-MAX_REPEATED = 1_000_000
+MAX_ALIAS_EXPANSION = 1_000_000
 """The maximum number of values that YAML aliases may repeat. A few nested aliases can expand to billions."""
 
 _FORBIDDEN = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -48,7 +48,7 @@ class Document:
     complete: bool = True
 
 
-def read(data: bytes, file: str, source: Source = "file") -> Document:
+def parse_document(data: bytes, file: str, source: SourceKind = "file") -> Document:
     """Parse one YAML document. Invalid input is reported in `Document.problems` and never raises an exception."""
 
     def reject(message: str, line: int = 1, column: int = 1) -> Document:
@@ -101,7 +101,7 @@ class _OpenCollection:
 
 
 class _Composer:
-    def __init__(self, file: str, source: Source, problems: list[Problem]) -> None:
+    def __init__(self, file: str, source: SourceKind, problems: list[Problem]) -> None:
         self.file = file
         self.source = source
         self.problems = problems
@@ -168,12 +168,12 @@ class _Composer:
         location = self._locate_event(event)
         unquoted = event.style is None or event.style == ""
         if event.tag is None or event.tag == "!":
-            return ScalarNode(resolve(event.value) if unquoted and event.tag is None else event.value, location)
+            return ScalarNode(parse_scalar(event.value) if unquoted and event.tag is None else event.value, location)
         if not self._check_tag(event):
-            return ScalarNode(UnreadableNode(), location)
+            return ScalarNode(UnreadableValue(), location)
         if event.tag.endswith(":str"):
             return ScalarNode(event.value, location)
-        value = resolve(event.value)
+        value = parse_scalar(event.value)
         if event.tag.endswith(":float"):
             value = float(value) if isinstance(value, int) else _UNDOTTED_FLOATS.get(event.value, value)
         return ScalarNode(value, location)
@@ -207,19 +207,19 @@ class _Composer:
                 f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
                 self._format_current_key(),
             )
-            self._add(ScalarNode(UnreadableNode(), location), 1, None)
+            self._add(ScalarNode(UnreadableValue(), location), 1, None)
             return
         anchored = self.anchors[event.anchor]
         if anchored is None:
             self._report(location, f"*{event.anchor} would contain itself", self._format_current_key())
-            self._add(ScalarNode(UnreadableNode(), location), 1, None)
+            self._add(ScalarNode(UnreadableValue(), location), 1, None)
         else:
             self._add(anchored[0], anchored[1], None)
 
     def _add(self, node: Node, size: int, anchor: str | None) -> None:
         self.count += 1
         if self.count > MAX_VALUES:
-            self._stop(node.place, f"the file holds more than {MAX_VALUES:,} values")
+            self._stop(node.location, f"the file holds more than {MAX_VALUES:,} values")
         if anchor:
             self.anchors[anchor] = (node, size)
         if not self.open:
@@ -229,12 +229,12 @@ class _Composer:
         level.nodes.append(node)
         level.size += size
         # Written values count on both sides, so the difference is the repeated values.
-        if level.size > self.count + MAX_REPEATED:
-            self._stop(level.location, f"aliases repeat more than {MAX_REPEATED:,} values here")
+        if level.size > self.count + MAX_ALIAS_EXPANSION:
+            self._stop(level.location, f"aliases repeat more than {MAX_ALIAS_EXPANSION:,} values here")
 
     def _close(self, collection: _OpenCollection) -> Node:
         if collection.broken:
-            return ScalarNode(UnreadableNode(), collection.location)
+            return ScalarNode(UnreadableValue(), collection.location)
         if not collection.mapping:
             return ListNode(tuple(collection.nodes), collection.location)
         entries: dict[str, MappingEntry] = {}
@@ -247,16 +247,16 @@ class _Composer:
             if name == "<<":
                 merged.extend(value.items if isinstance(value, ListNode) else [value])
             elif name in entries:
-                first = entries[name].key
+                first = entries[name].key_location
                 text = f"this key was given already in line {first.line}; remove the duplicate"
-                self._report(key.place, text, ".".join(filter(None, [self._format_current_key(), name])))
+                self._report(key.location, text, ".".join(filter(None, [self._format_current_key(), name])))
             else:
-                entries[name] = MappingEntry(key.place, value)
+                entries[name] = MappingEntry(key.location, value)
         for source in merged:
             if isinstance(source, MappingNode):
                 entries = {**source.entries, **entries}  # Explicit keys override merged keys.
             else:
-                self._report(source.place, "`<<` takes a mapping, or a list of mappings", self._format_current_key())
+                self._report(source.location, "`<<` takes a mapping, or a list of mappings", self._format_current_key())
         return MappingNode(entries, collection.location)
 
     def _read_key_name(self, key: Node) -> str | None:
@@ -264,7 +264,9 @@ class _Composer:
             return key.value
         text = format_value(to_plain_value(key))
         self._report(
-            key.place, f"a key must be text, got {text}; put it in quotes to use it as text", self._format_current_key()
+            key.location,
+            f"a key must be text, got {text}; put it in quotes to use it as text",
+            self._format_current_key(),
         )
         return None
 
@@ -320,10 +322,10 @@ _MAX_DIGITS = 400
 """YAML integers with more digits stay strings. No key needs them, and Python cannot parse more than 4,300 digits."""
 
 
-def resolve(text: str) -> str | int | float | bool | None:
+def parse_scalar(text: str) -> str | int | float | bool | None:
     """Return the value of an unquoted scalar, by the rules of YAML 1.2.
 
-    >>> [resolve(word) for word in ("1e-3", "no", "012", "1:30", "0o17", "-.inf", "~", "True", "1_000")]
+    >>> [parse_scalar(word) for word in ("1e-3", "no", "012", "1:30", "0o17", "-.inf", "~", "True", "1_000")]
     [0.001, 'no', 12, '1:30', 15, -inf, None, True, '1_000']
     """
     if text and text[0] not in _NON_STRING_STARTS:

@@ -21,15 +21,15 @@ import numpy as np
 from flwr.app import ArrayRecord, Message
 
 from fedsim.backends import records
-from fedsim.backends.grid import NodeGrid, Work
+from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Failure, Reply, Task
-from fedsim.core.client_hooks import NOTHING, Order
-from fedsim.core.contracts import Asked, LinearSum, Parameters, Sums
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
+from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
-from fedsim.core.messages import Assignment, BufferedWork
-from fedsim.core.sums import LAG
+from fedsim.core.messages import BufferedWork, JobAssignment
+from fedsim.core.sums import MODEL_LAG
 from fedsim.participation.buffered.jobs import Job, ScheduleCursor, ServerStep, list_clients
-from fedsim.server.coordinator import InFlight, ModelVersion, RoundResult, ServerState
+from fedsim.server.coordinator import JobsInFlight, ModelVersion, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
 
@@ -49,22 +49,22 @@ class BufferedStrategy(RuleStrategy):
         self._slots: dict[int, int] = {}
         self._lag_requests: dict[str, LinearSum] = {}
 
-    def begin(self, params: Parameters) -> ServerState:
+    def initialize_state(self, params: Parameters) -> ServerState:
         """Initialize and return the asynchronous server's state before its first step, with the model `params`."""
         no_jobs = np.zeros(0, np.int64)
-        self.state = replace(super().begin(params), in_flight=InFlight({}, no_jobs, no_jobs))
+        self.state = replace(super().initialize_state(params), in_flight=JobsInFlight({}, no_jobs, no_jobs))
         return self.state
 
-    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+    def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Return the nodes' training tasks for the client updates that arrive in the next server step."""
         if self._lane_size is None:  # Only the hosts know it, because it depends on their device.
             self._lane_size = grid.call_nodes("get_lane_size", {0: ()})[0]
-        return super().choose(server_round, grid)
+        return super().choose_participants(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
         """Store the current model for clients that start now, and return a task per node with arriving updates."""
         state, step = self.state, self.cursor.move_to(server_round)
-        assert state is not None, "`begin` must be called first"
+        assert state is not None, "`initialize_state` must be called first"
         assert state.in_flight is not None
         self._versions = {**state.in_flight.versions, server_round - 1: self._build_model_version(state, step)}
         self._slots = dict(zip(state.in_flight.trained.tolist(), state.in_flight.slots.tolist(), strict=True))
@@ -77,38 +77,48 @@ class BufferedStrategy(RuleStrategy):
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}
         models = {version: self._versions[version].params for version in sorted(needed)}
-        orders = {v: replace(order, numbers={}) for v in models if (order := self._versions[v].order) is not None}
+        orders = {v: replace(order, per_client={}) for v in models if (order := self._versions[v].order) is not None}
         for node, task in tasks.items():
             jobs = arrivals.get(node, [])
             work = BufferedWork(
                 self._build_assignments(jobs), self._build_assignments(ahead.get(node, [])), models, orders
             )
-            tasks[node] = replace(task, params=state.params[:0], order=self._gather_client_values(jobs), buffered=work)
+            tasks[node] = replace(
+                task, params=state.params[:0], instructions=self._gather_client_values(jobs), buffered=work
+            )
         return tasks
 
     def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        return records.build_versions_record(next(iter(tasks.values()))) if tasks else arrays
+        return records.build_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
     def _build_model_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
         """Return the current global model together with the extra data for the clients that start training from it."""
         jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
-        order = self.order(state, Cohort(step.number, list_clients(jobs))).sent() if jobs else NOTHING
-        if order.silent:
+        order = (
+            self.build_instructions(state, Cohort(step.number, list_clients(jobs))).to_float32()
+            if jobs
+            else NO_INSTRUCTIONS
+        )
+        if order.skips_communication:
             raise ScenarioError(
                 "strategy.name: this strategy has rounds without communication; use `server: {kind: rounds}`"
             )
-        if order is NOTHING:
+        if order is NO_INSTRUCTIONS:
             return ModelVersion(state.params)
         return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
 
-    def _gather_client_values(self, jobs: Sequence[Job]) -> Order:
+    def _gather_client_values(self, jobs: Sequence[Job]) -> ClientInstructions:
         """Return the per-client values that the strategy sent to the clients of `jobs` when they started training."""
         numbers: dict[str, list[float]] = {}
         for job in jobs:
             version = self._versions[job.version]
-            for name, values in () if version.order is None else version.order.numbers.items():
+            for name, values in () if version.order is None else version.order.per_client.items():
                 numbers.setdefault(name, []).append(values[version.jobs == job.number].item())
-        return Order(numbers={name: np.array(values) for name, values in numbers.items()}) if numbers else NOTHING
+        return (
+            ClientInstructions(per_client={name: np.array(values) for name, values in numbers.items()})
+            if numbers
+            else NO_INSTRUCTIONS
+        )
 
     def _choose_jobs_ahead(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
         """Choose the clients that each node trains in one batch now, including some whose updates will arrive later.
@@ -137,17 +147,19 @@ class BufferedStrategy(RuleStrategy):
             self._slots.update(zip((job.number for job in chosen[node]), free, strict=False))
         return chosen
 
-    def _build_assignments(self, jobs: Sequence[Job]) -> tuple[Assignment, ...]:
-        return tuple(Assignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
+    def _build_assignments(self, jobs: Sequence[Job]) -> tuple[JobAssignment, ...]:
+        return tuple(JobAssignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
 
     def _choose_cohort(self, round: int) -> Cohort:
         return self.cursor.move_to(round).cohort
 
-    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
         """Return the sums that the nodes must compute. Sums over old model versions are left to the server."""
         requests = super()._build_requests(state, cohort)
         self._lag_requests = {
-            name: request for name, request in requests.items() if isinstance(request, LinearSum) and request.of == LAG
+            name: request
+            for name, request in requests.items()
+            if isinstance(request, LinearSum) and request.of == MODEL_LAG
         }
         return {name: request for name, request in requests.items() if name not in self._lag_requests}
 
@@ -169,7 +181,10 @@ class BufferedStrategy(RuleStrategy):
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Add the sums that the server computes itself: of the clients' starting models minus the current model."""
         assert self.state is not None
-        sums, size = dict(super()._complete_sums(sums, invited, replies)), len(self.state.params) - self.buffers
+        sums, size = (
+            dict(super()._complete_sums(sums, invited, replies)),
+            len(self.state.params) - self.num_buffer_values,
+        )
         for name, request in self._lag_requests.items():
             current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
             for position in self._find_delivered(invited, replies):
@@ -182,8 +197,8 @@ class BufferedStrategy(RuleStrategy):
         outcome, step = super().step(server_round, replies), self.cursor.move_to(server_round)
         assert self.state is not None, "`step` sets the state"
         slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}
-        self._versions = {version: self._versions[version] for version in sorted(self.cursor.versions)}
-        in_flight = InFlight(self._versions, np.array([*slots], np.int64), np.array([*slots.values()], np.int64))
+        self._versions = {version: self._versions[version] for version in sorted(self.cursor.versions_in_flight)}
+        in_flight = JobsInFlight(self._versions, np.array([*slots], np.int64), np.array([*slots.values()], np.int64))
         self.state = replace(self.state, in_flight=in_flight)
         lost = (job for job in step.dropped if job.loss in ("crash", "message_loss"))
         failures = tuple(Failure(job.client, job.loss, f"injected {job.loss}") for job in lost)

@@ -21,15 +21,15 @@ from fedsim.backends import arrays as records
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
-from fedsim.core.clusters import ClusterRule, Placement, Question
+from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
 from fedsim.core.coefficients import Coefficients, replace_array
-from fedsim.core.contracts import Constant, Ids, Parameters, RuleState, Vector
-from fedsim.core.state import SAVED_AS, VariableSizeState, flatten, pack_state, restore
-from fedsim.core.sums import DELTA, add_exactly, group_by_node
-from fedsim.server.coordinator import AdapterResult, Coordinator, RoundResult, ServerState, sum_in_order
+from fedsim.core.contracts import Ids, Parameters, RuleState, RunConstant, Vector
+from fedsim.core.state import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
+from fedsim.core.sums import DELTA, group_by_node, sum_statistics_exactly
+from fedsim.server.coordinator import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_in_order
 from fedsim.server.strategy import RuleStrategy
 
-Adapter = Callable[..., RuleStrategy]
+StrategyFactory = Callable[..., RuleStrategy]
 """A function that creates the `RuleStrategy` of one cluster. It takes the arguments of that class's constructor."""
 
 
@@ -49,13 +49,13 @@ class ClusterState(VariableSizeState):
     server_states: tuple[ServerState, ...] = field(metadata={SAVED_AS: "each"})
     strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
-    def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
+    def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
         """Return a state with the same number and sizes of clusters as a checkpoint, into which it can be loaded."""
         # A checkpoint stores the state of cluster k under the name `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         cluster_of, params = arrays["of"], self.server_states[0].params
         states = (
-            self.strategy.create_cluster_strategy(np.flatnonzero(cluster_of == model)).begin(params)
+            self.strategy.create_cluster_strategy(np.flatnonzero(cluster_of == model)).initialize_state(params)
             for model in range(count)
         )
         return replace(self, server_states=tuple(states))
@@ -71,7 +71,7 @@ class _ClusterRound:
     messages: int
 
 
-class ClusterStrategy(Coordinator, Constant):
+class ClusterStrategy(ServerStrategy, RunConstant):
     """A Flower strategy for clustered federated learning, which trains one model for each cluster of clients.
 
     It needs one of fedsim's own back ends (a `NodeGrid`), because it calls the nodes directly.
@@ -94,12 +94,16 @@ class ClusterStrategy(Coordinator, Constant):
         participation: Callable[[int], Ids],
         num_nodes: int,
         *,
-        make: Adapter,
-        first: Callable[[int], Parameters],
-        sketch: RandomProjection,
+        create_strategy: StrategyFactory,
+        create_initial_model: Callable[[int], Parameters],
+        projection: RandomProjection,
     ) -> None:
         self.rule, self.population, self.participation, self.num_nodes = rule, population, participation, num_nodes
-        self._create_strategy, self._create_initial_model, self._projection = make, first, sketch
+        self._create_strategy, self._create_initial_model, self._projection = (
+            create_strategy,
+            create_initial_model,
+            projection,
+        )
         self._clusters: list[_ClusterRound] = []
         self._round_state: ClusterState | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
@@ -110,24 +114,25 @@ class ClusterStrategy(Coordinator, Constant):
         """Create the `RuleStrategy` that trains the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         indices = np.searchsorted(members, present)
-        pace = 1.0 if cohort is None else self.rule.pace(cohort.round)
+        pace = 1.0 if cohort is None else self.rule.get_server_lr_factor(cohort.round)
         return self._create_strategy(
-            self.rule.rule, self.population.part(members), lambda _: indices, members=members, pace=pace
+            self.rule.rule, self.population.select_clients(members), lambda _: indices, members=members, pace=pace
         )
 
-    def begin(self, params: Parameters) -> ServerState:
+    def initialize_state(self, params: Parameters) -> ServerState:
         """Initialize and return the server's state before round 1. All clients start in the first cluster."""
         cluster_of = np.zeros(self.population.num_clients, np.int64)
-        starts = [params, *(self._create_initial_model(number) for number in range(1, self.rule.starts))]
+        starts = [params, *(self._create_initial_model(number) for number in range(1, self.rule.num_initial_models))]
         states = tuple(
-            self.create_cluster_strategy(np.flatnonzero(cluster_of == k)).begin(start) for k, start in enumerate(starts)
+            self.create_cluster_strategy(np.flatnonzero(cluster_of == k)).initialize_state(start)
+            for k, start in enumerate(starts)
         )
         self.state = self._build_combined_state(
             ClusterState(self.rule.start(self.population), cluster_of, states, self)
         )
         return self.state
 
-    def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
+    def list_models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
         """Return the model of each cluster with the ids of its clients. With one cluster, the ids are None (all)."""
         clusters: ClusterState = state.rule
         if len(clusters.server_states) == 1:
@@ -137,12 +142,12 @@ class ClusterStrategy(Coordinator, Constant):
             for k, cluster_state in enumerate(clusters.server_states)
         )
 
-    def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield each cluster's running means of its clients' stored vectors, as (name, mean, client weights)."""
         clusters: ClusterState = state.rule
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
-            for name, mean, weights in self.create_cluster_strategy(members).memory_means(cluster_state, round):
+            for name, mean, weights in self.create_cluster_strategy(members).list_running_means(cluster_state, round):
                 yield name, mean, self._expand_to_all_clients(members, weights)
 
     def _expand_to_all_clients(self, members: Ids, weights: Vector) -> Vector:
@@ -156,13 +161,13 @@ class ClusterStrategy(Coordinator, Constant):
     ) -> Iterable[Message]:
         """Reassign clients to clusters if the clustering method asks for it, and build the training messages."""
         nodes = cast(NodeGrid, grid)
-        state = self.state or self.begin(arrays["params"].numpy())
+        state = self.state or self.initialize_state(arrays["params"].numpy())
         cohort = Cohort(server_round, self.participation(server_round))
         clusters: ClusterState = state.rule
-        question = self.rule.asks(clusters.clustering, cohort)
+        question = self.rule.build_query(clusters.clustering, cohort)
         self._num_extra_models = self._count_extra_models(clusters, question)
         if question is not None:
-            clustering, placement = self.rule.place(
+            clustering, placement = self.rule.assign_clients(
                 clusters.clustering, cohort, self._query_clients(question, clusters, server_round, nodes)
             )
             clusters = replace(clusters, clustering=clustering)
@@ -177,18 +182,20 @@ class ClusterStrategy(Coordinator, Constant):
             strategy = self.create_cluster_strategy(members, cohort)
             strategy.state = cluster_state  # Strategies are recreated in each round, because the members can change.
             cluster_messages = list(
-                strategy.configure_train(server_round, records.record(params=cluster_state.params), config, grid)
+                strategy.configure_train(
+                    server_round, records.build_array_record(params=cluster_state.params), config, grid
+                )
             )
             self._clusters.append(_ClusterRound(model, members, strategy, len(cluster_messages)))
             messages += cluster_messages
         return messages
 
     def _query_clients(
-        self, question: Question, clusters: ClusterState, round: int, grid: NodeGrid
+        self, question: ClientQuery, clusters: ClusterState, round: int, grid: NodeGrid
     ) -> npt.NDArray[Any]:
         """Return the data on which clients are clustered, one row per client: losses under all models, or updates."""
         clients = np.arange(len(clusters.cluster_of)) if question.clients is None else question.clients
-        if question.what == "losses":
+        if question.kind == "losses":
             models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
             return self._collect_client_rows(clients, lambda indices: ("losses", models, clients[indices]), grid)
         rows = np.zeros((len(clients), self._projection.width))
@@ -215,7 +222,7 @@ class ClusterStrategy(Coordinator, Constant):
         return sorted_rows
 
     def _reassign_clients(
-        self, clusters: ClusterState, placement: Placement, round: int, grid: NodeGrid
+        self, clusters: ClusterState, placement: ClusterAssignment, round: int, grid: NodeGrid
     ) -> ClusterState:
         """Move clients and their per-client state between clusters, and recompute the affected running means.
 
@@ -223,7 +230,9 @@ class ClusterStrategy(Coordinator, Constant):
         """
         count = self.population.num_clients
         if self._per_client_arrays is None:
-            empty_state = flatten(self.create_cluster_strategy(np.arange(count)).begin(np.zeros(0, np.float32)))
+            empty_state = flatten_state(
+                self.create_cluster_strategy(np.arange(count)).initialize_state(np.zeros(0, np.float32))
+            )
             self._per_client_arrays = frozenset(
                 name for name, item in empty_state.items() if item.ndim and len(item) == count
             )
@@ -233,8 +242,8 @@ class ClusterStrategy(Coordinator, Constant):
             for name in self._per_client_arrays:
                 client_arrays[name][clusters.cluster_of == model] = arrays[name]
         states = []
-        for model, origin in enumerate(placement.origins.tolist()):
-            members = np.flatnonzero(placement.of == model)
+        for model, origin in enumerate(placement.parent_models.tolist()):
+            members = np.flatnonzero(placement.client_models == model)
             if np.array_equal(
                 members, np.flatnonzero(clusters.cluster_of == origin)
             ):  # Unchanged members: keep the state as is.
@@ -242,27 +251,33 @@ class ClusterStrategy(Coordinator, Constant):
                 continue
             strategy = self.create_cluster_strategy(members)
             member_arrays = {name: item[members] for name, item in client_arrays.items()}
-            moved = restore(strategy.begin(clusters.server_states[origin].params), {**before[origin], **member_arrays})
+            moved = restore_state(
+                strategy.initialize_state(clusters.server_states[origin].params), {**before[origin], **member_arrays}
+            )
             states.append(self._recompute_means(strategy, moved, round, grid))
-        return replace(clusters, cluster_of=placement.of, server_states=tuple(states))
+        return replace(clusters, cluster_of=placement.client_models, server_states=tuple(states))
 
     def _recompute_means(self, strategy: RuleStrategy, state: ServerState, round: int, grid: NodeGrid) -> ServerState:
         """Recompute a cluster's running means from its clients' stored vectors, after its members have changed."""
 
         def recompute_mean(name: str, shares: Vector) -> Vector:
-            return grid.audit(self._expand_to_all_clients(strategy.members, shares), name)
+            return grid.recompute_memory_sum(self._expand_to_all_clients(strategy.client_ids, shares), name)
 
         if strategy.correction is not None:
             correction_state = state.correction
-            for name, mean in strategy.correction.memory_means(correction_state).items():
+            for name, mean in strategy.correction.get_stored_vector_means(correction_state).items():
                 correction_state = replace_array(
                     correction_state, mean, recompute_mean(name, strategy.population.weights)
                 )
-            state = replace(state, correction=strategy.correction.regrouped(correction_state, recompute_mean))
-        running_mean = strategy.rule.memory_mean(state.rule)
+            state = replace(
+                state, correction=strategy.correction.update_after_reclustering(correction_state, recompute_mean)
+            )
+        running_mean = strategy.rule.get_stored_update_mean(state.rule)
         if running_mean is None:
             return state
-        scale = strategy.compute_rescaling(state, round - 1)  # The state still has the previous round's learning rate.
+        scale = strategy.compute_lr_rescaling(
+            state, round - 1
+        )  # The state still has the previous round's learning rate.
         weights = strategy.population.weights if scale is None else strategy.population.weights * scale
         return replace(state, rule=replace_array(state.rule, running_mean, recompute_mean(DELTA, weights)))
 
@@ -278,8 +293,12 @@ class ClusterStrategy(Coordinator, Constant):
             states[cluster.model] = cluster.strategy.state
         before, clusters = self._round_state, replace(self._round_state, server_states=tuple(states))
         self.state = self._build_combined_state(clusters)
-        vectors = {"cluster": clusters.cluster_of, **self.rule.tells(clusters.clustering)}
-        combined = replace(results[0], before=before) if len(results) == 1 else self._combine_results(before, results)
+        vectors = {"cluster": clusters.cluster_of, **self.rule.get_report_arrays(clusters.clustering)}
+        combined = (
+            replace(results[0], previous_rule_state=before)
+            if len(results) == 1
+            else self._combine_results(before, results)
+        )
         cluster_diagnostics = Diagnostics({"num_clusters": float(len(np.unique(clusters.cluster_of)))}, vectors)
         diagnostics = Diagnostics(
             {**combined.diagnostics.values, **cluster_diagnostics.values},
@@ -291,25 +310,25 @@ class ClusterStrategy(Coordinator, Constant):
             extra_bytes=self._with_extra_models(combined.extra_bytes, self._num_extra_models),
         )
 
-    def extra_bytes(self, round: int) -> tuple[int, int] | None:
+    def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
-        assert self.state is not None, "`begin` must be called first"
+        assert self.state is not None, "`initialize_state` must be called first"
         clusters: ClusterState = self.state.rule
         num_extra_models = self._count_extra_models(
-            clusters, self.rule.asks(clusters.clustering, Cohort(round, np.zeros(1, np.int64)))
+            clusters, self.rule.build_query(clusters.clustering, Cohort(round, np.zeros(1, np.int64)))
         )
-        cluster_bytes = self.create_cluster_strategy(np.arange(self.population.num_clients)).extra_bytes(
+        cluster_bytes = self.create_cluster_strategy(np.arange(self.population.num_clients)).predict_extra_bytes(
             round, clusters.server_states[0]
         )
         return self._with_extra_models(cluster_bytes, num_extra_models)
 
-    def _count_extra_models(self, clusters: ClusterState, question: Question | None) -> int:
+    def _count_extra_models(self, clusters: ClusterState, question: ClientQuery | None) -> int:
         """Return how many additional models each client receives in order to compare their losses."""
-        return len(clusters.server_states) - 1 if question is not None and question.what == "losses" else 0
+        return len(clusters.server_states) - 1 if question is not None and question.kind == "losses" else 0
 
     def _with_extra_models(self, extra_bytes: tuple[int, int] | None, num_extra_models: int) -> tuple[int, int] | None:
         """Add to a client's (download, upload) bytes the extra models that it downloads to compare their losses."""
-        assert self.state is not None, "`begin` must be called first"
+        assert self.state is not None, "`initialize_state` must be called first"
         return (
             None
             if extra_bytes is None
@@ -340,23 +359,25 @@ class ClusterStrategy(Coordinator, Constant):
         sums = [result.cohort_sum for result in results if result.cohort_sum is not None]
         return RoundResult(
             invited=self._cohort,
-            cohort=Cohort(self._cohort.round, clients[order], add_exactly(reply.statistics for reply in replies)),
-            before=before,
+            cohort=Cohort(
+                self._cohort.round, clients[order], sum_statistics_exactly(reply.statistics for reply in replies)
+            ),
+            previous_rule_state=before,
             update=sum_in_order(weighted_updates),
             cohort_sum=sum_in_order(sums),
             replies=replies,
             failures=tuple(failure for result in results for failure in result.failures),
-            used=self._combine_coefficients(shares, results, order),
+            coefficients=self._combine_coefficients(shares, results, order),
             diagnostics=self._combine_diagnostics(shares, results),
             extra_bytes=next((result.extra_bytes for result in results if result.extra_bytes is not None), None),
-            adapters=_add_lora_errors([result.adapters for result in results if result.adapters is not None]),
+            lora_error=_add_lora_errors([result.lora_error for result in results if result.lora_error is not None]),
         )
 
     def _combine_coefficients(
         self, shares: Sequence[float], results: Sequence[RoundResult], order: Ids
     ) -> Coefficients | None:
         """Return each client's coefficient in the update of the clusters' mean model. None if a rule is not linear."""
-        parts = [result.used for result in results if result.used is not None]
+        parts = [result.coefficients for result in results if result.coefficients is not None]
         if len(parts) < len(results):
             return None
         fresh = np.concatenate([share * part.fresh for share, part in zip(shares, parts, strict=True)])[order]
@@ -382,6 +403,6 @@ class ClusterStrategy(Coordinator, Constant):
         return Diagnostics(values, vectors, results[0].diagnostics.heuristics)
 
 
-def _add_lora_errors(results: Sequence[AdapterResult]) -> AdapterResult | None:
+def _add_lora_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
     """Add up the LoRA aggregation errors and base ranks of all clusters, since a client may join any cluster."""
-    return AdapterResult(*map(sum, zip(*map(astuple, results), strict=True))) if results else None
+    return LoraAggregationError(*map(sum, zip(*map(astuple, results), strict=True))) if results else None

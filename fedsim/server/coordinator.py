@@ -13,11 +13,11 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fedsim.backends import arrays
-from fedsim.backends.grid import NodeGrid, Work
+from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import Cohort, Diagnostics, Failure, Reply
-from fedsim.core.client_hooks import Order
+from fedsim.core.client_hooks import ClientInstructions
 from fedsim.core.coefficients import Coefficients
-from fedsim.core.contracts import SILENT, Ids, Parameters, RuleState, Vector
+from fedsim.core.contracts import NO_DIAGNOSTICS, Ids, Parameters, RuleState, Vector
 from fedsim.core.state import SAVED_AS
 
 
@@ -33,12 +33,12 @@ class ModelVersion:
     """
 
     params: Parameters
-    order: Order | None = None
+    order: ClientInstructions | None = None
     jobs: Ids | None = None
 
 
 @dataclass(frozen=True)
-class InFlight:
+class JobsInFlight:
     """An asynchronous server's record of the training jobs that clients have started but not delivered yet.
 
     Attributes
@@ -70,11 +70,11 @@ class ServerState:
     optimizer: Any
     stored_in_round: Ids | None = field(default=None, metadata={SAVED_AS: "written"})
     correction: Any = None
-    in_flight: InFlight | None = None
+    in_flight: JobsInFlight | None = None
 
 
 @dataclass(frozen=True)
-class AdapterResult:
+class LoraAggregationError:
     """The error of one round that comes from averaging the LoRA factors B and A separately instead of their product.
 
     Attributes
@@ -108,18 +108,18 @@ class RoundResult:
 
     invited: Cohort
     cohort: Cohort
-    before: RuleState
+    previous_rule_state: RuleState
     update: Vector | None
     cohort_sum: Vector | None
     replies: tuple[Reply, ...]
     failures: tuple[Failure, ...] = ()
-    used: Coefficients | None = None
-    diagnostics: Diagnostics = SILENT
+    coefficients: Coefficients | None = None
+    diagnostics: Diagnostics = NO_DIAGNOSTICS
     extra_bytes: tuple[int, int] | None = (0, 0)
-    adapters: AdapterResult | None = None
+    lora_error: LoraAggregationError | None = None
 
 
-class Coordinator(Strategy):
+class ServerStrategy(Strategy):
     """The base class of Flower strategies that keep a global model, in a state that checkpoints can save and restore.
 
     `choose_participants` and `step` do the same as Flower's `configure_train` and `aggregate_train`, but they can skip
@@ -129,24 +129,24 @@ class Coordinator(Strategy):
     state: ServerState | None = None
 
     @abstractmethod
-    def begin(self, params: Parameters) -> ServerState:
+    def initialize_state(self, params: Parameters) -> ServerState:
         """Initialize and return the server's state before round 1, with `params` as the global model."""
 
-    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+    def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose the clients that take part in a round, and return the training requests for their nodes."""
-        assert self.state is not None, "`begin` must be called first"
-        model = arrays.record(params=self.state.params)
+        assert self.state is not None, "`initialize_state` must be called first"
+        model = arrays.build_array_record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
 
-    def extra_bytes(self, round: int) -> tuple[int, int] | None:
+    def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         return 0, 0
 
-    def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
+    def list_models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
         """Return the server's models, each with the ids of the clients that use it; None stands for all clients."""
         return ((state.params, None),)
 
-    def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the server's running means of the clients' stored vectors, so that they can be checked for drift.
 
         Each item has the name of the stored vector, its running mean, and the clients' weights (N,) in that mean.
@@ -163,7 +163,7 @@ class Coordinator(Strategy):
         """Aggregate the clients' replies, and return the new global model and the number of participants to Flower."""
         outcome = self.step(server_round, replies)
         assert self.state is not None, "`step` sets the state"
-        return arrays.record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
+        return arrays.build_array_record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

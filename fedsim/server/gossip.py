@@ -17,18 +17,18 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from fedsim.backends.grid import as_messages
-from fedsim.backends.records import count_message_bytes, pack, unpack
-from fedsim.core import ClusterLostError, Cohort, Failure, Reply, World, rng
+from fedsim.backends.grid import cast_to_messages
+from fedsim.backends.records import count_message_bytes, decode_action, encode_action
+from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids
 from fedsim.strategies.gossip import Gossip, GossipState, RoundMessages
 
-MERGE = f"{MessageType.TRAIN}.merge"
-EVALUATE_MODELS = f"{MessageType.EVALUATE}.judge"
+MERGE_MESSAGE_TYPE = f"{MessageType.TRAIN}.merge"
+EVALUATE_MESSAGE_TYPE = f"{MessageType.EVALUATE}.judge"
 
 
 @dataclass(frozen=True)
-class PeerReply:
+class GossipReply:
     """A node's decoded reply in decentralized (gossip) training: its values, its arrays, and its size in bytes."""
 
     node: int
@@ -38,14 +38,14 @@ class PeerReply:
 
 
 @dataclass(frozen=True)
-class PeerOutcome:
+class GossipRoundResult:
     """The details of a round of decentralized (gossip) training, from which its metrics are computed."""
 
     invited: Cohort
     cohort: Cohort
     exchange: RoundMessages
-    trained: tuple[PeerReply, ...]
-    merged: tuple[PeerReply, ...]
+    train_replies: tuple[GossipReply, ...]
+    merge_replies: tuple[GossipReply, ...]
     failures: tuple[Failure, ...]
     bytes_down: int
 
@@ -57,7 +57,7 @@ class _OpenRound:
     present: Ids
     invited: Cohort
     state: GossipState
-    trained: tuple[PeerReply, ...] = ()
+    trained: tuple[GossipReply, ...] = ()
     cohort: Cohort | None = None
     failures: tuple[Failure, ...] = ()
     exchange: RoundMessages | None = None
@@ -73,27 +73,29 @@ class GossipStrategy(Strategy):
     num_nodes : the number of nodes. Client i is on node i mod num_nodes.
     """
 
-    def __init__(self, rule: Gossip, world: World, participation: Callable[[int], Ids], num_nodes: int) -> None:
-        self.rule, self.world, self.participation, self.num_nodes = rule, world, participation, num_nodes
+    def __init__(
+        self, rule: Gossip, world: EnvironmentInfo, participation: Callable[[int], Ids], num_nodes: int
+    ) -> None:
+        self.rule, self.environment_info, self.participation, self.num_nodes = rule, world, participation, num_nodes
         self.state: GossipState | None = None
         self._round: _OpenRound | None = None
 
-    def begin(self) -> GossipState:
+    def initialize_state(self) -> GossipState:
         """Initialize and return the state of decentralized training before round 1."""
-        self.state = self.rule.start(self.world)
+        self.state = self.rule.start(self.environment_info)
         return self.state
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Build the messages that tell each node which of its clients train. They carry no model."""
-        state = self.state or self.begin()
+        state = self.state or self.initialize_state()
         present = self.participation(server_round)
-        state, training = self.rule.turns(state, self.world, server_round, present)
+        state, training = self.rule.select_training_clients(state, self.environment_info, server_round, present)
         self._round = _OpenRound(present, Cohort(server_round, training), state)
         node_of_client = training % self.num_nodes
         contents = {
-            node: pack("train", {"round": server_round}, clients=training[node_of_client == node])
+            node: encode_action("train", {"round": server_round}, clients=training[node_of_client == node])
             for node in np.unique(node_of_client)
         }
         return self._build_messages(contents, MessageType.TRAIN, server_round, grid)
@@ -102,11 +104,11 @@ class GossipStrategy(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Record which clients finished training, and return their number to Flower. Gossip has no global model."""
-        self.receive_trained(server_round, replies)
+        self.receive_train_replies(server_round, replies)
         cohort = self._get_open_round(server_round).cohort
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
-    def receive_trained(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
+    def receive_train_replies(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
         """Record which clients finished training, and return the failures. A failed client neither sends nor merges."""
         current = self._get_open_round(server_round)
         current.trained = decode_replies(replies)
@@ -123,31 +125,31 @@ class GossipStrategy(Strategy):
         assert current.cohort is not None
         failed = np.array([failure.client for failure in current.failures], np.int64)
         present = np.setdiff1d(current.present, failed)
-        current.state, current.exchange = self.rule.exchange(
-            current.state, self.world, server_round, present, current.cohort.clients
+        current.state, current.exchange = self.rule.exchange_messages(
+            current.state, self.environment_info, server_round, present, current.cohort.clients
         )
         contents = {}
         for node in range(self.num_nodes):
             rows = current.exchange.rows.select(current.exchange.rows.clients % self.num_nodes == node)
-            waiting = current.exchange.kept.senders[current.exchange.kept.receivers % self.num_nodes == node]
+            waiting = current.exchange.delayed.senders[current.exchange.delayed.receivers % self.num_nodes == node]
             senders, uses = np.unique(waiting, return_counts=True)  # A node stores each model only once.
             if len(rows.clients) or len(senders):
-                parts = {name: getattr(rows, name) for name in ROWS}
-                contents[node] = pack("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
-        return self._build_messages(contents, MERGE, server_round, grid)
+                parts = {name: getattr(rows, name) for name in MIXING_ROW_FIELDS}
+                contents[node] = encode_action("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
+        return self._build_messages(contents, MERGE_MESSAGE_TYPE, server_round, grid)
 
-    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> PeerOutcome:
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> GossipRoundResult:
         """Finish a gossip round after the clients have averaged their models, and return the round's details."""
         current = self._get_open_round(server_round)
         assert current.cohort is not None, "the training replies must be received first"
         assert current.exchange is not None, "`configure_merge` must be called first"
         self.state = current.state
-        return PeerOutcome(
+        return GossipRoundResult(
             invited=current.invited,
             cohort=current.cohort,
             exchange=current.exchange,
-            trained=current.trained,
-            merged=decode_replies(replies),
+            train_replies=current.trained,
+            merge_replies=decode_replies(replies),
             failures=current.failures,
             bytes_down=current.bytes_down,
         )
@@ -156,15 +158,18 @@ class GossipStrategy(Strategy):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Build the first messages of an evaluation: nodes exchange sums of their models to get the mean model."""
-        return self._build_messages({node: pack("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid)
+        return self._build_messages(
+            {node: encode_action("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid
+        )
 
     def configure_evaluate_models(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Build the messages that make each node evaluate its clients' models. Node 0 also evaluates the mean model."""
-        sampled = self.sample(server_round)
+        sampled = self.sample_evaluated_clients(server_round)
         contents = {
-            node: pack("judge", {}, clients=sampled[sampled % self.num_nodes == node]) for node in range(self.num_nodes)
+            node: encode_action("judge", {}, clients=sampled[sampled % self.num_nodes == node])
+            for node in range(self.num_nodes)
         }
-        return self._build_messages(contents, EVALUATE_MODELS, server_round, grid)
+        return self._build_messages(contents, EVALUATE_MESSAGE_TYPE, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return None, because the training loop computes the evaluation metrics from the replies itself."""
@@ -173,13 +178,17 @@ class GossipStrategy(Strategy):
     def summary(self) -> None:
         """Skip Flower's start-up summary, because fedsim's own log describes the strategy."""
 
-    def sample(self, round: int) -> Ids:
+    def sample_evaluated_clients(self, round: int) -> Ids:
         """Return the ids of the clients whose models are evaluated after a round, in ascending order."""
-        all_clients = np.arange(self.world.num_clients, dtype=np.int64)
+        all_clients = np.arange(self.environment_info.num_clients, dtype=np.int64)
         size = self.rule.evaluate_nodes
         if size is None or size >= len(all_clients):
             return all_clients
-        return np.sort(rng.stream(self.world.seed, "gossip.sample", round).choice(all_clients, size, replace=False))
+        return np.sort(
+            rng.create_generator(self.environment_info.seed, "gossip.sample", round).choice(
+                all_clients, size, replace=False
+            )
+        )
 
     def _get_open_round(self, round: int) -> _OpenRound:
         assert self._round is not None, "`configure_train` must be called first"
@@ -197,15 +206,15 @@ class GossipStrategy(Strategy):
         ]
 
 
-ROWS = ("clients", "starts", "senders", "sent", "weights", "targets")
+MIXING_ROW_FIELDS = ("clients", "starts", "senders", "sent", "weights", "targets")
 
 
-def decode_replies(replies: Iterable[Message | Reply]) -> tuple[PeerReply, ...]:
+def decode_replies(replies: Iterable[Message | Reply]) -> tuple[GossipReply, ...]:
     """Decode the nodes' replies, and sort them by node."""
     decoded = []
-    for message in as_messages(replies):
+    for message in cast_to_messages(replies):
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
-        _, values, arrays = unpack(message.content)
-        decoded.append(PeerReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
+        _, values, arrays = decode_action(message.content)
+        decoded.append(GossipReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
     return tuple(sorted(decoded, key=lambda reply: reply.node))

@@ -6,13 +6,13 @@ import numpy as np
 
 from fedsim.core import Cohort, Population
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.privacy.noise import SumNoise
+from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
-from fedsim.scenario.checks.strategy.noise import unmet_assumptions
+from fedsim.scenario.checks.strategy.noise import find_unmet_privacy_assumptions
 from fedsim.strategies.fedavg import FedAvg
 
 
-def draw_noise(scenario: Scenario, population: Population) -> SumNoise | None:
+def build_server_noise(scenario: Scenario, population: Population) -> GaussianSumNoise | None:
     """Return the scenario's Gaussian privacy noise, or None if it has none.
 
     The standard deviation is `server_noise` times `clip_update` times the largest coefficient of a client.
@@ -21,10 +21,10 @@ def draw_noise(scenario: Scenario, population: Population) -> SumNoise | None:
     if not isinstance(rule, FedAvg) or not rule.server_noise:
         return None
     assert bound is not None, "validation rejects noise without a bound"
-    return SumNoise(scenario.seed, rule.server_noise * largest_coefficient(rule, population) * bound)
+    return GaussianSumNoise(scenario.seed, rule.server_noise * compute_largest_coefficient(rule, population) * bound)
 
 
-def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
+def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
     """Return the privacy budget spent in `rounds` rounds as the metric `dp_epsilon`; empty without `dp_delta`.
 
     Under Bernoulli and full participation, neighboring datasets differ by adding or removing one client. Under uniform
@@ -33,7 +33,7 @@ def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> di
     rule = scenario.strategy
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:
         return {}
-    if any(unmet_assumptions(rule, scenario.participation, scenario.client, scenario.model)):
+    if any(find_unmet_privacy_assumptions(rule, scenario.participation, scenario.client, scenario.model)):
         return {}  # An earlier release accepted this run. It can be resumed, but no valid epsilon is known.
     from fedsim.privacy.accountant import compute_epsilon  # It imports SciPy, which other runs do not need.
 
@@ -47,7 +47,7 @@ def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> di
     return {"dp_epsilon": compute_epsilon("poisson", sampling_rate, sigma, rounds, rule.dp_delta)}
 
 
-def largest_coefficient(rule: FedAvg, population: Population) -> float:
+def compute_largest_coefficient(rule: FedAvg, population: Population) -> float:
     """Return the largest coefficient that any client's update can have in the rule's sum.
 
     One client moves the sum by at most this times the norm bound of its update.

@@ -18,7 +18,7 @@ run's own strategy includes it. The closed form, for a step that uses the sum un
 
 Under a buffered server the M cohorts are the next M buffers of the schedule, each with the staleness of its updates.
 The deltas are still those at the current model. The estimate therefore shows what the clients' speeds and the staleness
-weights do to the update. `Prober.measure_delay` reports separately what it costs that the model has moved since.
+weights do to the update. `BiasVarianceProbe.measure_staleness_error` reports separately what it costs that the model has moved since.
 
 With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.product_probe`). The values for the
 factors are reported beside them.
@@ -36,26 +36,26 @@ import numpy as np
 
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.sketch import RandomProjection
-from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, World, rng
+from fedsim.core import Cohort, Correction, EnvironmentInfo, Population, Rule, ScenarioError, rng
 from fedsim.core.coefficients import Coefficients, compute_coefficients
 from fedsim.core.config.plain import format_short_value
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector, group_by_node
-from fedsim.models.lora.factors import Adapters
+from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
-from fedsim.participation.held_out import draw_held_out
+from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.participation.redraw import get_independent_probabilities, make_cohort_sampler
 from fedsim.plugins.extension_point import copy_for_plugin
-from fedsim.privacy.noise import SumNoise
+from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.server.coordinator import ServerState
-from fedsim.server.product_probe import ProductDistances, drop_paused, embed_products
-from fedsim.strategies import catalogue
+from fedsim.server.product_probe import LoraProductDistances, embed_weight_changes, zero_paused_factor
+from fedsim.strategies import get_catalog
 from fedsim.strategies.shorthands.base import Shorthand
 
-OWN = "this"
+OWN_STRATEGY_TAG = "this"
 """The suffix of the bias and variance metrics of the run's own strategy, as in `probe_variance.this`."""
 
 
@@ -67,14 +67,14 @@ def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered:
     included only with `buffered`.
     """
     rules: dict[str, Rule] = {}
-    for name, rule in catalogue().items():
+    for name, rule in get_catalog().items():
         if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
             continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required, fields(rule))):
             continue
         if rule.asynchronous and not buffered:
             continue
-        if rule().corrected_by() is None:  # A correction changes the clients' updates, but all rules must share them.
+        if rule().get_correction() is None:  # A correction changes the clients' updates, but all rules must share them.
             rules |= _build_rule_variants(name, rule, numbers)
     return rules
 
@@ -95,7 +95,7 @@ def select_probed_rules(
         rules = list_default_strategies({"beta": betas}, buffered=buffered)
         return {tag: rule for tag, rule in rules.items() if has_probabilities or not rule.needs_probabilities()}
     selected: dict[str, Rule] = {}
-    for tag, rule in zip(build_tags(chosen), chosen, strict=True):
+    for tag, rule in zip(build_strategy_labels(chosen), chosen, strict=True):
         if rule.needs_probabilities() and not has_probabilities:
             raise ScenarioError(
                 f"probe.family: {rule.name} needs the participation probabilities, which are unknown for this "
@@ -105,11 +105,11 @@ def select_probed_rules(
     return selected
 
 
-def build_tags(rules: Sequence[Any]) -> list[str]:
+def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
     """Return a unique label for each strategy: its name, followed by the options that are not at their default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> build_tags([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
+    >>> build_strategy_labels([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
     ['fedstale', 'fedstale_0', 'fedstale_60-values_skip', 'fedstale-2']
     """
     tags: list[str] = []
@@ -132,7 +132,7 @@ def _get_option_default(option: Field[Any]) -> Any:
 
 
 def _build_rule_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
-    hints, forms = get_type_hints(rule), rule.forms
+    hints, forms = get_type_hints(rule), rule.variant_options
     variants = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
         choices = get_args(hints[option]) if get_origin(hints[option]) is Literal else ()
@@ -167,19 +167,19 @@ class ProbeEstimate:
     factor_bias2: float | None = None
     factor_variance: float | None = None
 
-    def with_factors(self, factors: ProbeEstimate) -> ProbeEstimate:
+    def with_lora_factor_estimate(self, factors: ProbeEstimate) -> ProbeEstimate:
         """Return a copy that also holds the bias and variance of the LoRA factors, exact ones if available."""
         if factors.bias2_exact is None:
             return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
         return replace(self, factor_bias2=factors.bias2_exact, factor_variance=factors.variance_exact)
 
-    def to_table(self) -> dict[str, float]:
+    def to_dict(self) -> dict[str, float]:
         """Return the bias and variance values by field name, leaving out those that are None."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def to_metrics(self, tag: str) -> dict[str, float]:
         """Return the bias and variance values under metric names such as `probe_variance.TAG`, where TAG is `tag`."""
-        return {f"probe_{name}.{tag}": value for name, value in self.to_table().items()}
+        return {f"probe_{name}.{tag}": value for name, value in self.to_dict().items()}
 
 
 def combine_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
@@ -214,16 +214,18 @@ def compute_nonlinear_update(
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
-class Distances(Protocol):
+class DistanceMeasure(Protocol):
     """The protocol for measuring squared distances between model updates, from which bias and variance are computed."""
 
-    def square_norm(self, update: Vector) -> float:
+    def compute_squared_norm(self, update: Vector) -> float:
         """Return the squared norm of a model update."""
 
-    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+    def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distance from the mean of M sampled updates to `target`, and to each of the updates."""
 
-    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+    def compute_exact_moments(
+        self, mean: Vector, contributions: Vector, p: Vector, target: Vector
+    ) -> tuple[float, float]:
         """Return the exact squared bias and variance of an update under independent participation.
 
         The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
@@ -233,24 +235,28 @@ class Distances(Protocol):
 class _Euclidean:
     """Measures plain Euclidean distances between update vectors."""
 
-    def square_norm(self, update: Vector) -> float:
+    def compute_squared_norm(self, update: Vector) -> float:
         return float(update @ update)
 
-    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+    def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         mean = updates.mean(axis=0)
         return float(((mean - target) ** 2).sum()), ((updates - mean) ** 2).sum(axis=1)
 
-    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+    def compute_exact_moments(
+        self, mean: Vector, contributions: Vector, p: Vector, target: Vector
+    ) -> tuple[float, float]:
         return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
 
 
-EUCLIDEAN: Distances = _Euclidean()
+EUCLIDEAN: DistanceMeasure = _Euclidean()
 
 
-def estimate_bias_and_variance(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> ProbeEstimate:
+def estimate_bias_and_variance(
+    updates: Vector, target: Vector, distances: DistanceMeasure = EUCLIDEAN
+) -> ProbeEstimate:
     """Estimate the squared bias and variance of sampled updates (one per row), given the ideal update `target`."""
     draws = len(updates)
-    distance, squares = distances.sample(updates, target)
+    distance, squares = distances.compute_sample_distances(updates, target)
     squares = squares * draws / (draws - 1)  # Their mean is now the unbiased variance.
     variance = float(squares.mean())
     return ProbeEstimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
@@ -262,7 +268,7 @@ def compute_exact_moments(
     fresh: Vector,
     stale: Vector,
     target: Vector,
-    distances: Distances = EUCLIDEAN,
+    distances: DistanceMeasure = EUCLIDEAN,
 ) -> tuple[float, float] | None:
     """Return the exact squared bias and variance of the server's update when clients take part independently.
 
@@ -294,7 +300,7 @@ def compute_exact_moments(
             ):
                 return None
     contribution = c[:, None] * fresh + t[:, None] * stale
-    return distances.expect(s @ stale + p @ contribution, contribution, p, target)
+    return distances.compute_exact_moments(s @ stale + p @ contribution, contribution, p, target)
 
 
 @dataclass(frozen=True)
@@ -302,17 +308,17 @@ class ProbeResult:
     """The bias and variance of each probed strategy, and the squared norm of the full-participation update."""
 
     estimates: Mapping[str, ProbeEstimate]
-    full: float
+    full_update_squared_norm: float
 
     def to_metrics(self) -> dict[str, float]:
         """Return the bias and variance of all probed strategies as metrics by name."""
         metrics = {
             name: value for tag, estimate in self.estimates.items() for name, value in estimate.to_metrics(tag).items()
         }
-        return metrics | {"probe_full": self.full}
+        return metrics | {"probe_full": self.full_update_squared_norm}
 
 
-class Prober:
+class BiasVarianceProbe:
     """Measures the bias and variance of the server's update, for the run's strategy and for other aggregation rules.
 
     The compared rules never change the model, but their states advance in every round. The caller holds them, so
@@ -322,50 +328,50 @@ class Prober:
     def __init__(
         self,
         scenario: Scenario,
-        world: World,
+        world: EnvironmentInfo,
         population: Population,
         size: int,
-        adapters: Adapters | None = None,
+        adapters: AdapterLayout | None = None,
         arrivals: ArrivalSchedule | None = None,
     ) -> None:
         assert scenario.probe is not None
-        self.every, self.draws = scenario.probe.every, scenario.probe.draws
+        self.interval, self.num_draws = scenario.probe.every, scenario.probe.draws
         self.rule: Rule = replace(scenario.strategy, server_optimizer=None)
         self.population = population
-        self.sketch, self.size = RandomProjection(world.seed, size), size
-        self.adapters = adapters if adapters is not None and adapters.layers else None
+        self.projection, self.num_parameters = RandomProjection(world.seed, size), size
+        self.adapters = adapters if adapters is not None and adapters.layer_names else None
         self._unprojected = RandomProjection(world.seed, size, exact=True)
-        self.noise = privacy.draw_noise(scenario, population)
-        self.independent: Vector | None = None
+        self.noise = privacy.build_server_noise(scenario, population)
+        self.independent_probabilities: Vector | None = None
         self._draw_cohorts: Callable[[int], list[Cohort]]
         if arrivals is None:
             faults, probabilities = scenario.faults, get_independent_probabilities(scenario.participation, world)
             sample_cohort = make_cohort_sampler(scenario.participation, world, faults)
-            held_out = draw_held_out(scenario.evaluate.held_out, world.num_clients, world.seed)
+            held_out = draw_held_out_clients(scenario.evaluate.held_out, world.num_clients, world.seed)
 
             def draw_cohorts(round: int) -> list[Cohort]:
-                drawn = (sample_cohort(round, draw) for draw in range(self.draws))
+                drawn = (sample_cohort(round, draw) for draw in range(self.num_draws))
                 return [Cohort(round, clients[~held_out[clients]]) for clients in drawn]
 
             self._draw_cohorts = draw_cohorts
-            self.independent = (
-                probabilities if probabilities is None or faults is None else probabilities * faults.replying
+            self.independent_probabilities = (
+                probabilities if probabilities is None or faults is None else probabilities * faults.success_probability
             )
         else:
-            self._draw_cohorts = UpcomingBuffers(arrivals, self.draws).sample
-        self.chosen = scenario.probe.family is not None
-        self.rules = select_probed_rules(
+            self._draw_cohorts = UpcomingBuffers(arrivals, self.num_draws).sample
+        self.has_explicit_rules = scenario.probe.family is not None
+        self.compared_rules = select_probed_rules(
             scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals)
         )
 
-    def start(self) -> dict[str, RuleState]:
+    def initialize_compared_rules(self) -> dict[str, RuleState]:
         """Return the initial states of the other aggregation rules that the probe compares with the run's strategy.
 
         Only the rules' coefficients are needed, so the states are those of a model with no parameters.
         """
-        return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.rules.items()}
+        return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.compared_rules.items()}
 
-    def advance_shadows(self, compared_states: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
+    def advance_compared_rules(self, compared_states: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
         """Advance the states of the other aggregation rules that the probe compares, given a round's participants."""
         advanced = {}
         for tag, rule in self._list_stateful_rules(compared_states).items():
@@ -400,23 +406,26 @@ class Prober:
         adapters = self.adapters
         if adapters is None:
             return compare(
-                *self._collect_projected_updates(grid, params, round, rule_state, correction, self.sketch), self.sketch
+                *self._collect_projected_updates(grid, params, round, rule_state, correction, self.projection),
+                self.projection,
             )
         # A projection of the factors would not give their product.
         rows = self._collect_projected_updates(grid, params, round, rule_state, correction, self._unprojected)
-        fresh, stale = (drop_paused(adapters, part, round) for part in rows)
-        project = self.sketch.apply
-        factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.sketch)
-        if adapters.lora.moves_base:
-            embedded = embed_products(adapters, params, np.concatenate([fresh, stale]))
+        fresh, stale = (zero_paused_factor(adapters, part, round) for part in rows)
+        project = self.projection.apply
+        factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.projection)
+        if adapters.lora.updates_base_weights:
+            embedded = embed_weight_changes(adapters, params, np.concatenate([fresh, stale]))
             model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)
         else:
-            distances = ProductDistances(adapters, params, self.rule.server_rate(round))
+            distances = LoraProductDistances(adapters, params, self.rule.get_server_lr(round))
             model = compare(fresh, stale, self._unprojected, distances)
-        estimates = {tag: estimate.with_factors(factors.estimates[tag]) for tag, estimate in model.estimates.items()}
-        return ProbeResult(estimates, model.full)
+        estimates = {
+            tag: estimate.with_lora_factor_estimate(factors.estimates[tag]) for tag, estimate in model.estimates.items()
+        }
+        return ProbeResult(estimates, model.full_update_squared_norm)
 
-    def measure_delay(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
+    def measure_staleness_error(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
         """Return the squared error that staleness causes in the mean update of the next server step.
 
         This is ||mean_S (delta_i(x_s) - delta_i(x))||^2, where S is the buffer of that step.
@@ -424,7 +433,7 @@ class Prober:
         Each client trains on the same batches from its version x_s and from the current model x.
         """
         assert state.in_flight is not None, "only a buffered server has delays"
-        error, shared = np.zeros(self.sketch.width), (buffer.round, state.rule, state.correction, self.sketch)
+        error, shared = np.zeros(self.projection.width), (buffer.round, state.rule, state.correction, self.projection)
         for tau in sorted(set(buffer.staleness.tolist()) - {0}):
             clients, repeats = np.unique(buffer.clients[buffer.staleness == tau], return_counts=True)
             models = state.in_flight.versions[buffer.round - 1 - tau].params, state.params
@@ -443,33 +452,33 @@ class Prober:
         fresh: Vector,
         stale: Vector,
         sketch: RandomProjection,
-        distances: Distances = EUCLIDEAN,
+        distances: DistanceMeasure = EUCLIDEAN,
     ) -> ProbeResult:
         """Estimate each rule's bias and variance from all clients' new and stored updates, projected by `sketch`."""
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
         estimates = {}
         for tag, rule, state in [
-            (OWN, self.rule, rule_state),
+            (OWN_STRATEGY_TAG, self.rule, rule_state),
             *((t, r, compared_states[t]) for t, r in self._list_stateful_rules(compared_states).items()),
         ]:
-            nonlinear_correction = self._get_nonlinear_correction(correction) if tag == OWN else None
+            nonlinear_correction = self._get_nonlinear_correction(correction) if tag == OWN_STRATEGY_TAG else None
             is_linear = rule.linear and nonlinear_correction is None
 
             def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
                 return compute_coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
-            exact, noise = None, self.noise if tag == OWN else None
-            if is_linear and self.independent is not None and (noise is None or distances is EUCLIDEAN):
-                exact = compute_exact_moments(weigh, self.independent, fresh, stale, target, distances)
+            exact, noise = None, self.noise if tag == OWN_STRATEGY_TAG else None
+            if is_linear and self.independent_probabilities is not None and (noise is None or distances is EUCLIDEAN):
+                exact = compute_exact_moments(weigh, self.independent_probabilities, fresh, stale, target, distances)
             if exact is not None and noise is not None:
                 num_trained = (
-                    self.size
+                    self.num_parameters
                     if self.adapters is None
-                    else int(self._zero_paused_factor(np.ones(self.size), round).sum())
+                    else int(self._zero_paused_factor(np.ones(self.num_parameters), round).sum())
                 )
                 exact = exact[0], exact[1] + num_trained * noise.deviation**2
-            if exact is not None and self.chosen:
+            if exact is not None and self.has_explicit_rules:
                 estimates[tag] = ProbeEstimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
                 continue
             cohorts = draw_cohorts()
@@ -491,21 +500,23 @@ class Prober:
             estimates[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
             if exact is not None:
                 estimates[tag] = replace(estimates[tag], bias2_exact=exact[0], variance_exact=exact[1])
-        return ProbeResult(estimates, distances.square_norm(target))
+        return ProbeResult(estimates, distances.compute_squared_norm(target))
 
     def _zero_paused_factor(self, update: Vector, round: int) -> Vector:
-        return update if self.adapters is None else drop_paused(self.adapters, update, round)
+        return update if self.adapters is None else zero_paused_factor(self.adapters, update, round)
 
     def _list_stateful_rules(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
         """Return the compared rules that have a state. An earlier release's checkpoint lacks rules added since."""
-        return {tag: rule for tag, rule in self.rules.items() if tag in compared_states}
+        return {tag: rule for tag, rule in self.compared_rules.items() if tag in compared_states}
 
     def _draw_noise(
-        self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
+        self, noise: GaussianSumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
     ) -> Vector:
         """Draw privacy noise for one sampled cohort, and return the model update that this noise alone would cause."""
-        reseeded = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
-        _, step = self.rule.step(state, cohort, reseeded.add_noise({"update": np.zeros(self.size)}, cohort.round))
+        reseeded = replace(noise, seed=rng.derive_key(noise.seed, "probe noise", draw))
+        _, step = self.rule.step(
+            state, cohort, reseeded.add_noise({"update": np.zeros(self.num_parameters)}, cohort.round)
+        )
         if step is None:
             return np.zeros(sketch.width)
         projected: Vector = sketch.apply(self._zero_paused_factor(step, cohort.round).astype(np.float32)[None])[0]
@@ -513,7 +524,7 @@ class Prober:
 
     def _get_nonlinear_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
         """Return the run's drift correction with its state if it changes the server's update, and otherwise None."""
-        correction = self.rule.corrected_by()
+        correction = self.rule.get_correction()
         return None if correction is None or correction.linear else (correction, state)
 
     def _collect_projected_updates(
@@ -532,11 +543,11 @@ class Prober:
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))
-        cohort, correction = Cohort(round, clients), self.rule.corrected_by()
-        order = self.rule.order(rule_state, cohort)
+        cohort, correction = Cohort(round, clients), self.rule.get_correction()
+        order = self.rule.build_instructions(rule_state, cohort)
         if correction is not None:
-            order = order.beside(correction.order(correction_state, cohort))
-        arguments = {node: (params, clients[ids[node]], round, sketch, order.at(ids[node])) for node in ids}
+            order = order.merge(correction.build_instructions(correction_state, cohort))
+        arguments = {node: (params, clients[ids[node]], round, sketch, order.select_clients(ids[node])) for node in ids}
         parts = grid.call_nodes("probe", arguments)
         fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():

@@ -28,53 +28,67 @@ import numpy as np
 
 from fedsim.core.contracts import Parameters
 from fedsim.core.sums import Vector
-from fedsim.models.lora.factors import Adapters, find_paused_entries
-from fedsim.models.lora.products import inner_products, multiply, square_norm_of_sum, square_norms, sum_products
+from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
+from fedsim.models.lora.products import (
+    compute_inner_products,
+    compute_squared_norm_of_sum,
+    compute_squared_norms,
+    matmul_reproducibly,
+    sum_products,
+)
 
 
 @dataclass(frozen=True)
-class ProductDistances:
+class LoraProductDistances:
     """Measures squared distances between updates of LoRA factors by the change that they cause in the layers' weights.
 
     `params` is the current model, and `rate` is the server's learning rate.
     """
 
-    adapters: Adapters
+    adapters: AdapterLayout
     params: Parameters
     rate: float
 
-    def square_norm(self, update: Vector) -> float:
+    def compute_squared_norm(self, update: Vector) -> float:
         """Return the squared norm of the change that an update causes in the model's weights."""
-        layers = zip(self.adapters.factors(self.params), self.adapters.changes(update[None]), strict=True)
-        total = sum(square_norm_of_sum(*_factorize_change(*factors, *change, self.rate)) for factors, change in layers)
-        return self.adapters.lora.scale**2 * total + float((update[self.adapters.others] ** 2).sum())
+        layers = zip(
+            self.adapters.iterate_factors(self.params), self.adapters.iterate_factor_updates(update[None]), strict=True
+        )
+        total = sum(
+            compute_squared_norm_of_sum(*_factorize_change(*factors, *change, self.rate)) for factors, change in layers
+        )
+        return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_factor_mask] ** 2).sum())
 
-    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+    def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distance from the mean weight change of some updates to `target`, and to each sample."""
         mean = updates.mean(axis=0)
-        deviations, others, scale = updates - mean, self.adapters.others, self.adapters.lora.scale
+        deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
         for b, a, d_b, d_a, offset in self._center_layers(mean, deviations, target):
             covariance = self.rate / len(updates) * sum_products(d_b, d_a)
             left, right = _factorize_change(b, a, d_b, d_a, self.rate)
-            cross = (multiply(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
-            squares += scale**2 * (square_norms(left, right) - 2 * cross + (covariance**2).sum())
+            cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
+            squares += scale**2 * (compute_squared_norms(left, right) - 2 * cross + (covariance**2).sum())
             distance += scale**2 * float(((offset + covariance) ** 2).sum())
         return distance, np.maximum(squares, 0.0)
 
-    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+    def compute_exact_moments(
+        self, mean: Vector, contributions: Vector, p: Vector, target: Vector
+    ) -> tuple[float, float]:
         """Return the exact squared bias and variance of the weight change when clients take part independently.
 
         The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
         """
-        q, others, scale = p * (1 - p), self.adapters.others, self.adapters.lora.scale
+        q, others, scale = p * (1 - p), self.adapters.non_factor_mask, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
         for b, a, u_b, u_a, offset in self._center_layers(mean, contributions, target):
             covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
-            single = square_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
-            grams = multiply(u_b.swapaxes(1, 2), u_b), multiply(u_a, u_a.swapaxes(1, 2))
-            pairs = np.einsum("iab,jab->ij", *grams) + inner_products(u_b, u_a, crossed=True)  # |U_ij|^2 + <U_ij, U_ji>
+            single = compute_squared_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
+            grams = matmul_reproducibly(u_b.swapaxes(1, 2), u_b), matmul_reproducibly(u_a, u_a.swapaxes(1, 2))
+            pairs = np.einsum("iab,jab->ij", *grams) + compute_inner_products(
+                u_b, u_a, crossed=True
+            )  # |U_ij|^2 + <U_ij, U_ji>
             np.fill_diagonal(pairs, 0.0)
             bias += scale**2 * float(((offset + covariance) ** 2).sum())
             variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
@@ -86,23 +100,23 @@ class ProductDistances:
         They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the
         weight changes of `mean` and of `target`, without LoRA's scale.
         """
-        split = self.adapters.changes
-        layers = self.adapters.factors(self.params), split(mean), split(rows), split((target - mean)[None])
+        split = self.adapters.iterate_factor_updates
+        layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
         for (b, a), (mean_b, mean_a), row_changes, target_change in zip(*layers, strict=True):
             moved = b + self.rate * mean_b, a + self.rate * mean_a
             yield *moved, *row_changes, -sum_products(*_factorize_change(*moved, *target_change, self.rate))
 
 
-def embed_products(adapters: Adapters, params: Parameters, rows: Vector) -> Vector:
+def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
     """Represent k LoRA updates by vectors of length k that have the same inner products as their weight changes.
 
     If the server corrects the base weights, as in FedEx-LoRA, the model changes by a linear combination of these weight
     changes. Their bias and variance can then be measured with ordinary Euclidean distances.
     """
-    others = rows[:, adapters.others]
-    gram = multiply(others, others.T)
-    for factors, change in zip(adapters.factors(params), adapters.changes(rows), strict=True):
-        gram += adapters.lora.scale**2 * inner_products(*_factorize_change(*factors, *change, 1.0))
+    others = rows[:, adapters.non_factor_mask]
+    gram = matmul_reproducibly(others, others.T)
+    for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):
+        gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_change(*factors, *change, 1.0))
     if not np.isfinite(gram).all():  # The run is diverging.
         return np.full(gram.shape, np.nan)
     values, vectors = np.linalg.eigh(gram)
@@ -110,7 +124,7 @@ def embed_products(adapters: Adapters, params: Parameters, rows: Vector) -> Vect
     return embedded
 
 
-def drop_paused(adapters: Adapters, rows: Vector, round: int) -> Vector:
+def zero_paused_factor(adapters: AdapterLayout, rows: Vector, round: int) -> Vector:
     """Set updates (..., d) to zero for the LoRA factor that is frozen in a round."""
     paused = find_paused_entries(adapters.lora, adapters.layout, round)
     return rows if paused is None else np.where(paused, 0.0, rows)

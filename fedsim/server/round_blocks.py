@@ -15,57 +15,59 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, SentWork, Work
+from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork, SentWork
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
 from fedsim.server.strategy import RuleStrategy
 
-FIRST, MOST_ROUNDS, MOST_BYTES = 16, 1024, 8 << 20
+FIRST_BLOCK_ROUNDS, MAX_BLOCK_ROUNDS, MAX_BLOCK_BYTES = 16, 1024, 8 << 20
 """Limits on the rounds that a worker runs per message: their initial number, their maximum, and their total bytes."""
-BLOCK_S = 0.5
+TARGET_BLOCK_S = 0.5
 """The seconds that a worker should spend on the rounds of one message. Ctrl-C waits this long; results are the same."""
 
 
 @dataclass(frozen=True)
-class BlockRound:
+class PrecomputedRound:
     """A round that a worker has run ahead of the main process: the nodes' replies in order, and its duration."""
 
     replies: Sequence[Reply]
     seconds: float
 
 
-def run_block(node: Node, strategy: RuleStrategy, first: int, last: int) -> list[BlockRound]:
+def run_round_block(node: Node, strategy: RuleStrategy, first: int, last: int) -> list[PrecomputedRound]:
     """Run the rounds `first` to `last` on one worker, and return their replies for the main process to replay."""
     nodes, results = {node.index: node}, []
     for round in range(first, last + 1):
         start, replies = perf_counter(), []
         for index, task in strategy.choose_tasks(round).items():
             # The walk may reach a client of any node, so other nodes are created on demand.
-            nodes[index] = nodes.get(index) or node.get_sibling(index)
+            nodes[index] = nodes.get(index) or node.create_sibling_node(index)
             replies.append(nodes[index].train(task))
         strategy.step(round, replies)  # This advances only the host's copy. The driver repeats the step.
-        results.append(BlockRound(replies, perf_counter() - start))
+        results.append(PrecomputedRound(replies, perf_counter() - start))
     return results
 
 
-class BlockGrid(NodeGrid):
+class RoundBlockGrid(NodeGrid):
     """A back end wrapper that has one worker run many consecutive rounds per message, to save communication time.
 
     All other calls go to the wrapped back end.
     """
 
-    near: ClassVar[bool] = True
+    has_local_nodes: ClassVar[bool] = True
 
     def __init__(self, hosts: HostedGrid, strategy: RuleStrategy, rounds: int, size: int) -> None:
         super().__init__(hosts.num_nodes, hosts.notice)
         self._hosts, self._strategy, self._rounds = hosts, strategy, rounds
-        self._max_block_rounds = max(1, min(MOST_ROUNDS, MOST_BYTES // (8 * size)))  # Each reply has a float64 sum.
-        self._block_rounds = min(FIRST, self._max_block_rounds)
-        self.served = {"host-0": [*range(hosts.num_nodes)]}
-        self._results: dict[int, BlockRound] = {}
+        self._max_block_rounds = max(
+            1, min(MAX_BLOCK_ROUNDS, MAX_BLOCK_BYTES // (8 * size))
+        )  # Each reply has a float64 sum.
+        self._block_rounds = min(FIRST_BLOCK_ROUNDS, self._max_block_rounds)
+        self.nodes_run_by_host = {"host-0": [*range(hosts.num_nodes)]}
+        self._results: dict[int, PrecomputedRound] = {}
 
-    def send_work(self, work: Work) -> SentWork:
+    def send_work(self, work: RoundWork) -> SentWork:
         """Accept a round's training tasks without sending them. `collect` runs them with the following rounds."""
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
         return SentWork(tasks=work)
@@ -77,37 +79,39 @@ class BlockGrid(NodeGrid):
         round = next(iter(sent.tasks.values())).round
         if round not in self._results:
             last = min(round + self._block_rounds - 1, self._rounds)
-            (results,) = self._hosts.call_nodes("run_function", {0: (run_block, self._strategy, round, last)}).values()
+            (results,) = self._hosts.call_nodes(
+                "run_function", {0: (run_round_block, self._strategy, round, last)}
+            ).values()
             self._results = dict(enumerate(results, round))
             seconds_per_round = max(1e-9, sum(result.seconds for result in results) / len(results))
-            self._block_rounds = max(1, min(self._max_block_rounds, int(BLOCK_S / seconds_per_round)))
+            self._block_rounds = max(1, min(self._max_block_rounds, int(TARGET_BLOCK_S / seconds_per_round)))
         precomputed = self._results.pop(round)
         return CollectedReplies(precomputed.replies, {"host-0": precomputed.seconds})
 
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Pass Flower messages to the wrapped back end, which sends them to its workers."""
-        self._hosts.submit(batch)
+        self._hosts.submit_messages(batch)
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Wait for the workers' replies to the messages with these ids, and return them by id."""
-        return self._hosts.gather(message_ids)
+        return self._hosts.gather_replies(message_ids)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes on their hosts."""
         return self._hosts.call_nodes(method, arguments)
 
-    def one_node_per_host(self) -> list[int]:
+    def pick_one_node_per_host(self) -> list[int]:
         """Return the number of one node on each worker (host), so that every worker can be called once."""
-        return self._hosts.one_node_per_host()
+        return self._hosts.pick_one_node_per_host()
 
-    def replace_lost(self) -> None:
+    def replace_lost_hosts(self) -> None:
         """Replace the workers that failed, and discard the rounds that were run ahead."""
         self._results = {}  # They started from a state that the rollback discards.
-        self._hosts.replace_lost()
+        self._hosts.replace_lost_hosts()
 
-    def limit_waiting(self, limit_s: float) -> None:
+    def set_wait_timeout(self, limit_s: float) -> None:
         """From now on, wait at most `limit_s` seconds for the reply of any worker."""
-        self._hosts.limit_waiting(limit_s)
+        self._hosts.set_wait_timeout(limit_s)
 
     def describe(self) -> dict[str, Any]:
         """Return the wrapped back end's description for the run's summary."""

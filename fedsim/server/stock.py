@@ -14,22 +14,22 @@ from flwr.app.exception import AppExitException
 from flwr.serverapp import Grid
 
 from fedsim.backends import arrays, records
-from fedsim.backends.grid import as_messages
+from fedsim.backends.grid import cast_to_messages
 from fedsim.backends.stock_messages import ARRAYS, METRICS, to_named_arrays
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
-from fedsim.core.rng import digest
-from fedsim.core.sums import add_exactly
-from fedsim.models.lora.factors import Adapters
-from fedsim.plugins.randomness import borrowed_generators
-from fedsim.server.adapters import measure_error
-from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
+from fedsim.core.rng import derive_key
+from fedsim.core.sums import sum_statistics_exactly
+from fedsim.models.lora.factors import AdapterLayout
+from fedsim.plugins.randomness import restoring_global_generators
+from fedsim.server.adapters import measure_aggregation_error
+from fedsim.server.coordinator import RoundResult, ServerState, ServerStrategy
 from fedsim.strategies.flower import shipped
-from fedsim.strategies.stock import Stock
+from fedsim.strategies.stock import StockFlowerStrategy
 
 
-class StockStrategy(Coordinator):
+class FlowerBuiltinStrategy(ServerStrategy):
     """Adapts a built-in Flower strategy, converting between a parameter vector and named arrays. Client i is node i.
 
     The Flower strategy sees only the trainable parameters. Buffers are sent separately and averaged by the clients'
@@ -38,27 +38,27 @@ class StockStrategy(Coordinator):
 
     def __init__(
         self,
-        config: Stock,
+        config: StockFlowerStrategy,
         layout: Layout,
         participation: Callable[[int], Ids],
         seed: int,
-        adapters: Adapters | None = None,
+        adapters: AdapterLayout | None = None,
     ) -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
-        self.inner: Any = shipped.build_strategy(config)
-        sampler: Any = getattr(self.inner, shipped.INNER, self.inner)
-        self.wanted = max(1, sampler.min_train_nodes, sampler.min_available_nodes)
+        self.flower_strategy: Any = shipped.build_strategy(config)
+        sampler: Any = getattr(self.flower_strategy, shipped.INNER, self.flower_strategy)
+        self.min_clients = max(1, sampler.min_train_nodes, sampler.min_available_nodes)
         self.layout = layout
         self.participation = participation
         self.seed = seed
-        self.adapters = adapters if adapters is not None and adapters.layers else None
+        self.adapters = adapters if adapters is not None and adapters.layer_names else None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._first_node_id = 0
 
-    def begin(self, params: Parameters) -> ServerState:
+    def initialize_state(self, params: Parameters) -> ServerState:
         """Return the server's state before round 1. The Flower strategy is created again to reset its state."""
-        self.inner = shipped.build_strategy(self.config)
+        self.flower_strategy = shipped.build_strategy(self.config)
         self.state = ServerState(params.astype(np.float32, copy=False), None, None)
         return self.state
 
@@ -67,16 +67,18 @@ class StockStrategy(Coordinator):
     ) -> Iterable[Message]:
         """Have the Flower strategy build a round's training messages. It sees only the available clients."""
         state = self.state
-        assert state is not None, "`begin` must be called first"
+        assert state is not None, "`initialize_state` must be called first"
         self._cohort = Cohort(server_round, self.participation(server_round))
-        if len(self._cohort) < self.wanted:  # Flower would wait forever for more clients to connect.
+        if len(self._cohort) < self.min_clients:  # Flower would wait forever for more clients to connect.
             return []
         nodes = sorted(grid.get_node_ids())
         self._first_node_id = nodes[0]  # The nodes have consecutive ids, in the order of the clients.
         model = to_named_arrays(self.layout, state.params)
         with _seed_global_generators(self.seed, server_round):
             messages = list(
-                self.inner.configure_train(server_round, model, config, _AvailableGrid(grid, self._cohort, nodes))
+                self.flower_strategy.configure_train(
+                    server_round, model, config, _AvailableGrid(grid, self._cohort, nodes)
+                )
             )
         for message in messages:
             _put_buffers(message.content, self.layout, state.params)
@@ -91,7 +93,7 @@ class StockStrategy(Coordinator):
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Aggregate a round's replies with the Flower strategy, and return the round's details for the metrics."""
-        return self._aggregate_in_order(server_round, as_messages(replies))[0]
+        return self._aggregate_in_order(server_round, cast_to_messages(replies))[0]
 
     def _aggregate_in_order(
         self, server_round: int, replies: Iterable[Message]
@@ -100,15 +102,15 @@ class StockStrategy(Coordinator):
         assert self.state is not None
         before = self.state.params
         messages = sorted(replies, key=lambda message: message.metadata.src_node_id)
-        failed = [message.content for message in messages if records.RECORD in message.content]
-        ordered = [message for message in messages if records.RECORD not in message.content]
+        failed = [message.content for message in messages if records.ACTION_RECORD in message.content]
+        ordered = [message for message in messages if records.ACTION_RECORD not in message.content]
         client_buffers = [_pop_buffers(message.content) for message in ordered]
         received = [self._convert_reply(server_round, message, before[: self.layout.size]) for message in ordered]
         averaged, metrics = (None, None)
         if ordered:
             try:
                 with _seed_global_generators(self.seed, server_round):
-                    averaged, metrics = self.inner.aggregate_train(server_round, ordered)
+                    averaged, metrics = self.flower_strategy.aggregate_train(server_round, ordered)
             except AppExitException as error:
                 raise ScenarioError(f"strategy.flower: {self.name} failed in round {server_round}: {error}") from error
         params, buffers = np.split(before, [self.layout.size])
@@ -122,16 +124,20 @@ class StockStrategy(Coordinator):
             buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
-        adapters = None if self.adapters is None else measure_error(self.adapters, before, np.array(deltas), shares)
+        adapters = (
+            None
+            if self.adapters is None
+            else measure_aggregation_error(self.adapters, before, np.array(deltas), shares)
+        )
         outcome = RoundResult(
             invited=self._cohort,
-            cohort=Cohort(server_round, clients, add_exactly(reply.statistics for reply in received)),
-            before=None,
+            cohort=Cohort(server_round, clients, sum_statistics_exactly(reply.statistics for reply in received)),
+            previous_rule_state=None,
             update=params.astype(np.float64) - old if received else None,
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
             replies=tuple(received),
-            failures=tuple(Failure(**records.unpack(content)[1]) for content in failed),
-            adapters=adapters,
+            failures=tuple(Failure(**records.decode_action(content)[1]) for content in failed),
+            lora_error=adapters,
         )
         return outcome, averaged, metrics
 
@@ -164,8 +170,8 @@ class _AvailableGrid:
 @contextmanager
 def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
     """Seed the global random generators, which Flower's strategies use, and restore them afterward."""
-    number = digest(seed, "stock", round)
-    with borrowed_generators():
+    number = derive_key(seed, "stock", round)
+    with restoring_global_generators():
         random.seed(number)
         np.random.seed(number % 2**32)  # noqa: NPY002 - Flower draws its privacy noise from this generator
         yield
@@ -174,7 +180,7 @@ def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
 def _put_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
     """Add a model's buffers, such as batch norm statistics, to a training message of the Flower strategy."""
     if layout.buffers.size:
-        content[BUFFERS] = arrays.record(**{BUFFERS: params[layout.size :]})
+        content[BUFFERS] = arrays.build_array_record(**{BUFFERS: params[layout.size :]})
 
 
 def _pop_buffers(content: RecordDict) -> Parameters | None:

@@ -18,30 +18,30 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType
 from flwr.serverapp import Grid
 
 from fedsim.backends import records
-from fedsim.backends.grid import NodeGrid, Work
+from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
-from fedsim.core.client_hooks import AHEAD, NOTHING, Order
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
 from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array
-from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, Sums, Vector
+from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.messages import BUFFERS
-from fedsim.core.state import flatten
+from fedsim.core.state import flatten_state
 from fedsim.core.sums import BUFFERS as TRAINED_BUFFERS
 from fedsim.core.sums import (
-    CORRECTION,
+    CORRECTION_PREFIX,
     DELTA,
     SumPlan,
-    add_exactly,
+    combine_node_replies,
     group_by_node,
     plan_sums,
-    reduce,
-    select_node_share,
+    select_request_for_node,
+    sum_statistics_exactly,
 )
-from fedsim.models.lora.factors import Adapters
+from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, copy_for_plugin
-from fedsim.privacy.noise import SumNoise
-from fedsim.server.adapters import AdapterServer
-from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
+from fedsim.privacy.noise import GaussianSumNoise
+from fedsim.server.adapters import LoraServer
+from fedsim.server.coordinator import RoundResult, ServerState, ServerStrategy
 from fedsim.server.model_update import update_model
 from fedsim.strategies.rates import Rates, compute_rate_ratio, compute_rescaling_factors
 
@@ -50,11 +50,11 @@ from fedsim.strategies.rates import Rates, compute_rate_ratio, compute_rescaling
 class _OpenRound:
     invited: Cohort
     plan: SumPlan
-    order: Order = field(repr=False)
+    order: ClientInstructions = field(repr=False)
     state: ServerState = field(repr=False)
 
 
-class RuleStrategy(Coordinator):
+class RuleStrategy(ServerStrategy):
     """A Flower strategy that runs one of fedsim's aggregation rules, such as FedAvg or FedStale.
 
     Parameters
@@ -83,64 +83,67 @@ class RuleStrategy(Coordinator):
         participation: Callable[[int], Ids],
         num_nodes: int,
         *,
-        coarse: bool = False,
-        variance: bool = True,
-        remember: bool | None = None,
-        rates: Rates | None = None,
+        has_rounded_memories: bool = False,
+        measures_variance: bool = True,
+        stores_updates: bool | None = None,
+        learning_rates: Rates | None = None,
         layout: Layout | None = None,
-        noise: SumNoise | None = None,
-        members: Ids | None = None,
-        pace: float = 1.0,
-        adapters: Adapters | None = None,
-        offline: bool = False,
+        noise: GaussianSumNoise | None = None,
+        client_ids: Ids | None = None,
+        server_lr_factor: float = 1.0,
+        adapters: AdapterLayout | None = None,
+        trains_offline: bool = False,
     ) -> None:
         self.rule = rule
-        self.correction = rule.corrected_by()
+        self.correction = rule.get_correction()
         self.population = population
         self.participation = participation
         self.num_nodes = num_nodes
-        self.coarse = coarse
-        self.variance = variance
-        self.remember = rule.remembers if remember is None else remember
-        self.rates = rates
+        self.has_rounded_memories = has_rounded_memories
+        self.measures_variance = measures_variance
+        self.stores_updates = rule.stores_updates if stores_updates is None else stores_updates
+        self.learning_rates = learning_rates
         self.layout = layout
         self.noise = noise
-        self.members = np.arange(population.num_clients) if members is None else members
-        self.pace = pace
-        self.offline = offline or rule.trains_offline
-        self.buffers = 0 if layout is None else layout.buffers.size
-        self.lora = None if adapters is None else AdapterServer(adapters, rule, population.weights, self.members)
+        self.client_ids = np.arange(population.num_clients) if client_ids is None else client_ids
+        self.server_lr_factor = server_lr_factor
+        self.trains_offline = trains_offline or rule.trains_offline
+        self.num_buffer_values = 0 if layout is None else layout.buffers.size
+        self.lora = None if adapters is None else LoraServer(adapters, rule, population.weights, self.client_ids)
         self._round: _OpenRound | None = None
 
     @property
     def _averages_buffers(self) -> bool:
-        return self.layout is not None and self.layout.buffers.writable > 0
+        return self.layout is not None and self.layout.buffers.writable_size > 0
 
-    def begin(self, params: Parameters) -> ServerState:
+    def initialize_state(self, params: Parameters) -> ServerState:
         """Initialize and return the server's state before round 1, with `params` as the global model."""
-        optimizer, trained = self.rule.server_optimizer, params[: len(params) - self.buffers]  # `[:-0]` would be empty.
+        optimizer, trained = (
+            self.rule.server_optimizer,
+            params[: len(params) - self.num_buffer_values],
+        )  # `[:-0]` would be empty.
         self.state = ServerState(
             params.astype(np.float32, copy=False),
             self.rule.start(trained, self.population),
             optimizer.init(trained) if optimizer is not None else None,
-            None if self.rates is None else np.zeros(self.population.num_clients, np.int64),
+            None if self.learning_rates is None else np.zeros(self.population.num_clients, np.int64),
             None if self.correction is None else self.correction.start(trained, self.population),
         )
         return self.state
 
-    def compute_rescaling(self, state: ServerState, round: int) -> Vector | None:
+    def compute_lr_rescaling(self, state: ServerState, round: int) -> Vector | None:
         """Return each client's factor for rescaling its stored update to a round's learning rate; None if unused."""
-        if self.rates is None or state.stored_in_round is None:
+        if self.learning_rates is None or state.stored_in_round is None:
             return None
-        return compute_rescaling_factors(self.rates, state.stored_in_round, round)
+        return compute_rescaling_factors(self.learning_rates, state.stored_in_round, round)
 
-    def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the server's running means of the clients' stored vectors, as (name, mean, client weights)."""
-        weights, scale = self.population.weights, self.compute_rescaling(state, round)
+        weights, scale = self.population.weights, self.compute_lr_rescaling(state, round)
         if self.correction is not None:
-            for name, mean in self.correction.memory_means(state.correction).items():
+            for name, mean in self.correction.get_stored_vector_means(state.correction).items():
                 yield name, mean, weights
-        running_mean = self.rule.memory_mean(state.rule)
+        running_mean = self.rule.get_stored_update_mean(state.rule)
         if running_mean is not None:
             yield DELTA, running_mean, weights if scale is None else weights * scale
 
@@ -148,7 +151,7 @@ class RuleStrategy(Coordinator):
         """Return the server's state with its running mean of the stored updates rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
-        factor, mean = compute_rate_ratio(rates(round), rates(round - 1)), self.rule.memory_mean(state.rule)
+        factor, mean = compute_rate_ratio(rates(round), rates(round - 1)), self.rule.get_stored_update_mean(state.rule)
         if factor == 1.0 or mean is None:
             return state
         return replace(state, rule=replace_array(state.rule, mean, factor * mean))
@@ -158,7 +161,7 @@ class RuleStrategy(Coordinator):
     ) -> Iterable[Message]:
         """Choose a round's participants, and build one training message for each node that holds some of them."""
         if self.state is None:
-            self.begin(arrays[records.PARAMS].numpy())
+            self.initialize_state(arrays[records.PARAMS].numpy())
         tasks = self.choose_tasks(server_round)
         model, node_ids = self._build_model_record(arrays, tasks), sorted(grid.get_node_ids())
         return [
@@ -176,58 +179,66 @@ class RuleStrategy(Coordinator):
         assert self._round is not None, "`choose_tasks` starts a round"
         return records.build_model_record(arrays, self._round.order)
 
-    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+    def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose a round's participants, and return tasks for nodes on this machine, or else Flower messages."""
-        return self.choose_tasks(server_round) if grid.near else super().choose(server_round, grid)
+        return (
+            self.choose_tasks(server_round) if grid.has_local_nodes else super().choose_participants(server_round, grid)
+        )
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
         """Choose a round's participants, and return a task per node: which clients train and which sums to send."""
         state = self.state
-        assert state is not None, "`begin` must be called first"
-        if self.rates is not None:
+        assert state is not None, "`initialize_state` must be called first"
+        if self.learning_rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
-            state = self._rescale_mean(self.rates, state, server_round)
+            state = self._rescale_mean(self.learning_rates, state, server_round)
         cohort = self._choose_cohort(server_round)
-        requests, scale = self._build_requests(state, cohort), self.compute_rescaling(state, server_round)
+        requests, scale = self._build_requests(state, cohort), self.compute_lr_rescaling(state, server_round)
         if scale is not None:
-            requests = {name: request.rescaled(scale, cohort.clients) for name, request in requests.items()}
-        sum_plan = plan_sums(requests, len(cohort), coarse=self.coarse, variance=self.variance)
+            requests = {name: request.rescale_stored(scale, cohort.clients) for name, request in requests.items()}
+        sum_plan = plan_sums(
+            requests, len(cohort), rounds_stored=self.has_rounded_memories, needs_cohort_sum=self.measures_variance
+        )
         if self._averages_buffers:
             mean = LinearSum(self.population.weights[cohort.clients], of=TRAINED_BUFFERS)
-            sum_plan = replace(sum_plan, sent={**sum_plan.sent, BUFFERS: mean})
-        order = self.order(state, cohort)
+            sum_plan = replace(sum_plan, requests={**sum_plan.requests, BUFFERS: mean})
+        order = self.build_instructions(state, cohort)
         if self.lora is not None:
-            sum_plan = replace(sum_plan, sent={**sum_plan.sent, **self.lora.requests()})
-            order = order.beside(self.lora.order(cohort, scale))
+            sum_plan = replace(sum_plan, requests={**sum_plan.requests, **self.lora.build_requests()})
+            order = order.merge(self.lora.build_instructions(cohort, scale))
         everywhere = sum_plan.needs_all_nodes
-        if order is not NOTHING:
+        if order is not NO_INSTRUCTIONS:
             # Round to float32 here too, so that local and remote nodes compute the same result.
-            order = order.sent()
+            order = order.to_float32()
         self._round = _OpenRound(cohort, sum_plan, order, state)
         tasks = {}
-        clients = self.members[cohort.clients]
+        clients = self.client_ids[cohort.clients]
         receivers = self._find_receivers(state, server_round)
-        offline = self._group_by_node(np.setdiff1d(self.members, clients, assume_unique=True)) if self.offline else {}
+        offline = (
+            self._group_by_node(np.setdiff1d(self.client_ids, clients, assume_unique=True))
+            if self.trains_offline
+            else {}
+        )
         for node, positions in group_by_node(
-            clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)
+            clients, self.num_nodes, include_empty=everywhere or bool(receivers or offline)
         ):
             if not (len(positions) or everywhere or node in receivers or node in offline):
                 continue
             # These are indices into this strategy's population, not client ids of the run.
-            node_clients = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
+            node_clients = np.flatnonzero(self.client_ids % self.num_nodes == node) if everywhere else None
             tasks[node] = Task(
                 round=server_round,
                 params=state.params,
                 clients=clients[positions],
                 sums={
-                    name: request.at(positions)
+                    name: request.select_clients(positions)
                     if node_clients is None
-                    else select_node_share(request, positions, node_clients)
-                    for name, request in sum_plan.sent.items()
+                    else select_request_for_node(request, positions, node_clients)
+                    for name, request in sum_plan.requests.items()
                 },
-                remember=self.remember,
-                order=order if order is NOTHING else order.at(positions),
-                everyone=None if node_clients is None else self.members[node_clients],
+                store_updates=self.stores_updates,
+                instructions=order if order is NO_INSTRUCTIONS else order.select_clients(positions),
+                all_clients=None if node_clients is None else self.client_ids[node_clients],
                 receivers=receivers.get(node),
                 offline=offline.get(node),
             )
@@ -235,9 +246,9 @@ class RuleStrategy(Coordinator):
 
     def _find_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
         """Return, by node, the clients that replace their local model with the global model before a round."""
-        if not self.rule.keeps_models:
+        if not self.rule.has_client_models:
             return {}
-        return self._group_by_node(self.members[self.rule.receivers(state.rule, round)])
+        return self._group_by_node(self.client_ids[self.rule.select_model_receivers(state.rule, round)])
 
     def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
         return {node: clients[positions] for node, positions in group_by_node(clients, self.num_nodes)}
@@ -249,78 +260,86 @@ class RuleStrategy(Coordinator):
     def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         """Return the clients whose updates arrived in a round, with their summed statistics such as the loss."""
         clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
-        indices = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
-        return Cohort(invited.round, indices, add_exactly(reply.statistics for reply in replies))
+        indices = np.searchsorted(self.client_ids, clients)  # From the run's ids to indices into this population.
+        return Cohort(invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies))
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Return the rule's sums with the server's privacy noise added, if there is any."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
-    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
         """Return the sums of client vectors that the aggregation rule and its drift correction need, by name."""
         requests = dict(self.rule.ask(state.rule, cohort))
         if self.correction is not None:
             requests |= {
-                CORRECTION + name: request for name, request in self.correction.ask(state.correction, cohort).items()
+                CORRECTION_PREFIX + name: request
+                for name, request in self.correction.ask(state.correction, cohort).items()
             }
         return requests
 
-    def order(self, state: ServerState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: ServerState, cohort: Cohort) -> ClientInstructions:
         """Return the data that the aggregation rule and its drift correction send to the clients with the model."""
-        instructions = self.rule.order(state.rule, cohort)
+        instructions = self.rule.build_instructions(state.rule, cohort)
         return (
             instructions
             if self.correction is None
-            else instructions.beside(self.correction.order(state.correction, cohort))
+            else instructions.merge(self.correction.build_instructions(state.correction, cohort))
         )
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Add up the nodes' replies in a fixed order, apply the aggregation rule, and update the global model."""
         current = self._round
         assert current is not None
-        assert current.invited.round == server_round, "`step` must follow `choose` of the same round"
+        assert current.invited.round == server_round, "`step` must follow `choose_participants` of the same round"
         # Replies arrive in any order, and floating-point sums depend on the order.
         received = sorted(_decode_replies(replies), key=lambda reply: reply.node)
         cohort = self._build_received_cohort(current.invited, received)
-        size = len(current.state.params) - self.buffers
-        sums = reduce([reply.sums for reply in received], current.plan.sent, size, self.buffers)
+        size = len(current.state.params) - self.num_buffer_values
+        sums = combine_node_replies(
+            [reply.sums for reply in received], current.plan.requests, size, self.num_buffer_values
+        )
         raw_sums, correction_sums = current.plan.split_by_requester(sums)
         rule_sums = self._complete_sums(raw_sums, current.invited, received)
         rule_state, update = _step_rule(self.rule, current.state.rule, cohort, rule_sums, size)
         state, update = self._apply_correction(_mark_stored(current.state, cohort), cohort, correction_sums, update)
-        update = update if self.lora is None else self.lora.mask(update, server_round)
+        update = update if self.lora is None else self.lora.mask_paused_factor(update, server_round)
         averaged = replace(self._average_buffers(state, cohort, sums), rule=rule_state)
-        rate = self.pace * self.rule.server_rate(server_round)
+        rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
         coefficients, adapters = self._compute_coefficients(current.state, cohort), None
         if self.lora is not None:
-            self.state, adapters = self.lora.finish(current.state, self.state, cohort, sums, coefficients, rate)
-        proportional = current.plan.cohort
+            self.state, adapters = self.lora.finish_step(current.state, self.state, cohort, sums, coefficients, rate)
+        proportional = current.plan.cohort_sum
         return RoundResult(
             invited=current.invited,
             cohort=cohort,
-            before=current.state.rule,
+            previous_rule_state=current.state.rule,
             update=update,
             cohort_sum=sums[proportional[0]] * proportional[1] if proportional else None,
             replies=tuple(received),
             failures=tuple(failure for reply in received for failure in reply.failures),
-            used=coefficients,
-            diagnostics=self.rule.diagnostics(current.state.rule, cohort),
+            coefficients=coefficients,
+            diagnostics=self.rule.build_diagnostics(current.state.rule, cohort),
             extra_bytes=_count_extra_bytes(current.order, current.plan, size, self._count_paused(server_round)),
-            adapters=adapters,
+            lora_error=adapters,
         )
 
-    def extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
+    def predict_extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         state = state or self.state
-        assert state is not None, "`begin` must be called first"
+        assert state is not None, "`initialize_state` must be called first"
         one_client = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
-        sum_plan = plan_sums(self._build_requests(state, one_client), 1, coarse=self.coarse, variance=self.variance)
-        size = len(state.params) - self.buffers
-        return _count_extra_bytes(self.order(state, one_client), sum_plan, size, self._count_paused(round))
+        sum_plan = plan_sums(
+            self._build_requests(state, one_client),
+            1,
+            rounds_stored=self.has_rounded_memories,
+            needs_cohort_sum=self.measures_variance,
+        )
+        size = len(state.params) - self.num_buffer_values
+        return _count_extra_bytes(self.build_instructions(state, one_client), sum_plan, size, self._count_paused(round))
 
     def _count_paused(self, round: int) -> int:
-        return 0 if self.lora is None else self.lora.count_paused(round)
+        return 0 if self.lora is None else self.lora.count_paused_entries(round)
 
     def _apply_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
@@ -339,7 +358,7 @@ class RuleStrategy(Coordinator):
         if self.layout is None or not self._averages_buffers or total_weight == 0.0:
             return state
         params = state.params.copy()
-        first, writable = self.layout.size, self.layout.buffers.writable
+        first, writable = self.layout.size, self.layout.buffers.writable_size
         params[first : first + writable] = sums[BUFFERS][:writable] / total_weight
         return replace(state, params=params)
 
@@ -356,17 +375,25 @@ class RuleStrategy(Coordinator):
             )
             raise PluginError(f"{error}; {advice}", error.details) from error
         return (
-            coefficients if self.rates is None else coefficients.rescaled(self.compute_rescaling(before, cohort.round))
+            coefficients
+            if self.learning_rates is None
+            else coefficients.rescale_stored(self.compute_lr_rescaling(before, cohort.round))
         )
 
 
-def _count_extra_bytes(order: Order, sum_plan: SumPlan, size: int, paused: int = 0) -> tuple[int, int] | None:
+def _count_extra_bytes(
+    order: ClientInstructions, sum_plan: SumPlan, size: int, paused: int = 0
+) -> tuple[int, int] | None:
     """Return the bytes that a client downloads and uploads besides the model and its update. None if nothing is sent.
 
     Each vector has `size` float32 values. Clients do not send the `paused` (frozen) ones, so a count can be negative.
     """
-    shared = len(order.shared.keys() - {AHEAD})
-    return None if order.silent else (4 * size * shared, 4 * ((size - paused) * sum_plan.vectors - size))
+    shared = len(order.shared.keys() - {OWN_MODEL_OFFSET})
+    return (
+        None
+        if order.skips_communication
+        else (4 * size * shared, 4 * ((size - paused) * sum_plan.num_uploaded_vectors - size))
+    )
 
 
 def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:
@@ -388,7 +415,9 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
 def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
     """Return a checksum of each array and number in a state, by name; empty if NumPy cannot read them."""
     try:
-        flat = {name: (array.shape, np.ascontiguousarray(array).reshape(-1)) for name, array in flatten(state).items()}
+        flat = {
+            name: (array.shape, np.ascontiguousarray(array).reshape(-1)) for name, array in flatten_state(state).items()
+        }
         return {name: (shape, adler32(row.view(np.uint8).data)) for name, (shape, row) in flat.items()}
     except (TypeError, ValueError, RuntimeError):  # Tensors with other dtypes, or that require grad.
         return {}

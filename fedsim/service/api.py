@@ -16,7 +16,7 @@ from fedsim.analysis.grouping import RunDescription, find_distinguishing_setting
 from fedsim.metrics.csv_text import escape_formula
 from fedsim.metrics.event_json import to_json_types
 from fedsim.service import live, overlay
-from fedsim.service.errors import ASKED, FOREIGN, MISSING, declare_json_errors
+from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_json_errors
 from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -24,7 +24,7 @@ from fedsim.store.search import RunFilter
 from fedsim.store.senders import RunOwnershipError
 
 MAX_STREAMS = 100
-MOST_COMPARED = 60
+MAX_COMPARED_RUNS = 60
 
 Points = Annotated[int, Query(ge=4, le=2_000, description="Maximum number of points per curve")]
 RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
@@ -35,13 +35,13 @@ class ServiceState:
     """The state that all routes share: the database, its write lock, the limit on streams, and the shutdown flag."""
 
     store: Store
-    writes: bool = True
+    is_writable: bool = True
     poll_s: float = 0.5
     lock: threading.Lock = field(default_factory=threading.Lock)
     closing: threading.Event = field(default_factory=threading.Event)
-    streams: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(MAX_STREAMS))
+    stream_slots: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(MAX_STREAMS))
 
-    def run(self, run: str) -> dict[str, Any]:
+    def read_run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
         # Check the id first, because PostgreSQL raises an error on a NUL character.
         details = (
@@ -51,19 +51,19 @@ class ServiceState:
             raise HTTPException(404, "there is no run with this id; GET /api/runs lists the runs")
         return details
 
-    def counting_stream(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
+    def reserve_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
         """Count an event stream against the limit on open streams until it ends.
 
         Raise HTTP 503 if the limit is reached.
         """
-        if not self.streams.acquire(blocking=False):
+        if not self.stream_slots.acquire(blocking=False):
             raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
-        return live.limited(source, self.streams.release)
+        return live.stream_with_cleanup(source, self.stream_slots.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
     """Return the FastAPI router with all routes under /api."""
-    router = APIRouter(prefix="/api", responses=ASKED)
+    router = APIRouter(prefix="/api", responses=API_ERRORS)
     _add_collection_routes(router, state)
     _add_run_routes(router, state)
     _add_client_routes(router, state)
@@ -111,7 +111,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         rows, total = queries.list_runs(state.store, run_filter, limit, offset)
         response.headers["x-total-count"] = str(total)
         if spark:
-            main_metrics = queries.find_headline_metrics(state.store, [row["id"] for row in rows])
+            main_metrics = queries.find_main_metrics(state.store, [row["id"] for row in rows])
             curves = queries.read_sparklines(state.store, main_metrics, spark)
             for row in rows:
                 row["spark"] = {"metric": main_metrics.get(row["id"]), "values": curves.get(row["id"], [])}
@@ -121,9 +121,9 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
                 row["differs"] = differences.get(row["id"], "")
         return rows
 
-    @router.get("/compare", responses=MISSING)
+    @router.get("/compare", responses=NOT_FOUND_ERROR)
     def compare(
-        run: Annotated[list[str], Query(max_length=MOST_COMPARED, description="Run ids; repeat for each")],
+        run: Annotated[list[str], Query(max_length=MAX_COMPARED_RUNS, description="Run ids; repeat for each")],
         metric: Annotated[str, Query(max_length=200)] = "test_accuracy",
         x: Annotated[
             overlay.Axis,
@@ -136,19 +136,19 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         Non-finite values are null. Differences are relative to the first group and paired by seed.
         """
         # Remove duplicates but keep the order, because the first group is the baseline.
-        descriptions = [_build_run_description(state.run(run_id)) for run_id in dict.fromkeys(run)]
+        descriptions = [_build_run_description(state.read_run(run_id)) for run_id in dict.fromkeys(run)]
         return JSONResponse(
-            overlay.build_overlay(state.store, descriptions, _remove_nul_characters(metric) or "", x, points)
+            overlay.build_comparison_data(state.store, descriptions, _remove_nul_characters(metric) or "", x, points)
         )
 
-    @router.post("/events", status_code=200, responses=FOREIGN)
+    @router.post("/events", status_code=200, responses=FORBIDDEN_ERROR)
     def events(batch: EventBatch, request: Request) -> dict[str, int]:
         """Store a batch of events atomically and in order. The response is sent once they are durable.
 
         Events are idempotent, so a sender that gets no response can send them again. A run accepts further events only
         with the token that sent its first event.
         """
-        if not state.writes:
+        if not state.is_writable:
             raise HTTPException(
                 503, "the store is read-only, so this server cannot record events", {"retry-after": "60"}
             )
@@ -163,10 +163,10 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
 
 
 def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
-    @router.get("/runs/{run}", responses=MISSING)
+    @router.get("/runs/{run}", responses=NOT_FOUND_ERROR)
     def one(run: str) -> dict[str, Any]:
         """Return a run's settings, status, versions, hashes, summary and metric names."""
-        details = state.run(run)
+        details = state.read_run(run)
         return {
             **details,
             "summary": to_json_types(details["summary"]),
@@ -174,13 +174,15 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         }
 
     @router.get(
-        "/runs/{run}/scenario", responses=declare_json_errors({**ASKED, **MISSING}), response_class=PlainTextResponse
+        "/runs/{run}/scenario",
+        responses=declare_json_errors({**API_ERRORS, **NOT_FOUND_ERROR}),
+        response_class=PlainTextResponse,
     )
     def scenario(run: str) -> str:
         """Return the resolved scenario as YAML."""
-        return str(state.run(run)["scenario"])
+        return str(state.read_run(run)["scenario"])
 
-    @router.get("/runs/{run}/rounds", responses=MISSING)
+    @router.get("/runs/{run}/rounds", responses=NOT_FOUND_ERROR)
     def rounds(
         run: str,
         since: Annotated[int, Query(ge=-1, le=10**9, description="Return only rounds after this one")] = -1,
@@ -191,54 +193,54 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         Round 0 is the initial model. A round's evaluation may be stored later than the round, so overlap requests when
         polling.
         """
-        state.run(run)
+        state.read_run(run)
         return JSONResponse(queries.read_rounds(state.store, run, since, limit))
 
-    @router.get("/runs/{run}/series", responses=MISSING)
+    @router.get("/runs/{run}/series", responses=NOT_FOUND_ERROR)
     def series(
         run: str, metric: Annotated[list[str], Query(max_length=100)], points: Points = 400
     ) -> dict[str, dict[str, Any]]:
         """Return a run's curves by metric. Downsampling keeps the extremes and the last point."""
-        state.run(run)
+        state.read_run(run)
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
         parts = queries.read_series(state.store, wanted)
         return {name: live.downsample(points_of_metric, points) for (_, name), points_of_metric in parts.items()}
 
-    @router.get("/runs/{run}/notices", responses=MISSING)
+    @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)
     def notices(run: str, limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000) -> list[dict[str, Any]]:
         """Return the run's notices (crashes, retries, rollbacks), oldest first."""
-        state.run(run)
+        state.read_run(run)
         return state.store.notices(run)[-limit:]
 
     @router.get(
         "/runs/{run}/rounds.csv",
-        responses={200: {"content": {"text/csv": {"schema": {"type": "string"}}}}, **MISSING},
+        responses={200: {"content": {"text/csv": {"schema": {"type": "string"}}}}, **NOT_FOUND_ERROR},
         response_class=StreamingResponse,
     )
     def table(run: str) -> Response:
         """Return all metrics as CSV with the columns run, round, metric and value."""
-        state.run(run)
+        state.read_run(run)
         headers = {"content-disposition": f'attachment; filename="{run}.csv"'}
         return StreamingResponse(_stream_csv(state.store, run), media_type="text/csv; charset=utf-8", headers=headers)
 
 
 def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
-    @router.get("/runs/{run}/clients", responses=MISSING)
+    @router.get("/runs/{run}/clients", responses=NOT_FOUND_ERROR)
     def clients(
         run: str,
         offset: Annotated[int, Query(ge=0, le=2**53)] = 0,
         limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000,
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
-        return attendance.clients(state.store, run, state.run(run)["num_clients"], offset, limit)
+        return attendance.summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
 
-    @router.get("/runs/{run}/client-scores", responses=MISSING)
+    @router.get("/runs/{run}/client-scores", responses=NOT_FOUND_ERROR)
     def client_scores(run: str) -> dict[str, Any]:
         """Return curves of the latest per-client evaluation: by percentile, participation probability and absence."""
-        state.run(run)
+        state.read_run(run)
         return per_client.describe_client_scores(state.store, run)
 
-    @router.get("/runs/{run}/participation", responses=MISSING)
+    @router.get("/runs/{run}/participation", responses=NOT_FOUND_ERROR)
     def participation(
         run: str,
         first: RoundNumber = 1,
@@ -247,8 +249,8 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
         columns: Annotated[int, Query(ge=1, le=400)] = 200,
     ) -> dict[str, Any]:
         """Return participation rates, averaged over blocks of clients and rounds."""
-        count = state.run(run)["num_clients"]
-        return attendance.compute_block_rates(
+        count = state.read_run(run)["num_clients"]
+        return attendance.compute_participation_grid(
             state.store, run, count, first=first, last=last, rows=rows, columns=columns
         )
 
@@ -256,13 +258,15 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
 def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
-        state.run(run)
-        return state.counting_stream(live.run_changes(state.store, run, 400, state.poll_s, state.closing.is_set))
+        state.read_run(run)
+        return state.reserve_stream_slot(
+            live.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
+        )
 
     def open_list_stream() -> AsyncIterator[ServerSentEvent]:
-        return state.counting_stream(live.list_changes(state.store, state.poll_s, state.closing.is_set))
+        return state.reserve_stream_slot(live.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set))
 
-    @router.get("/stream", responses=declare_json_errors(ASKED), response_class=EventSourceResponse)
+    @router.get("/stream", responses=declare_json_errors(API_ERRORS), response_class=EventSourceResponse)
     async def stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_list_stream)],
     ) -> AsyncIterator[ServerSentEvent]:
@@ -271,7 +275,9 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
             yield event
 
     @router.get(
-        "/runs/{run}/stream", responses=declare_json_errors({**ASKED, **MISSING}), response_class=EventSourceResponse
+        "/runs/{run}/stream",
+        responses=declare_json_errors({**API_ERRORS, **NOT_FOUND_ERROR}),
+        response_class=EventSourceResponse,
     )
     async def run_stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_run_stream)],

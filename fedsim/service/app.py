@@ -9,7 +9,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from fedsim.service.api import ServiceState, build_routes
 from fedsim.service.assets import ASSETS
-from fedsim.service.errors import EVERYWHERE, LOCKED, declare_json_errors
+from fedsim.service.errors import COMMON_ERRORS, UNAUTHORIZED_ERROR, declare_json_errors
 from fedsim.service.guard import AccessMiddleware, AccessRules
 from fedsim.service.prometheus import format_prometheus_text
 from fedsim.store import queries
@@ -70,13 +70,17 @@ def _add_page_routes(app: FastAPI) -> None:
 
 
 def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
-    @app.get("/healthz", responses=EVERYWHERE)
+    @app.get("/healthz", responses=COMMON_ERRORS)
     def health() -> dict[str, str]:
         """Return the status `ok` if the results database responds."""
         queries.read_change_fingerprint(store)
         return {"status": "ok"}
 
-    @app.get("/metrics", response_class=PlainTextResponse, responses=declare_json_errors({**EVERYWHERE, **LOCKED}))
+    @app.get(
+        "/metrics",
+        response_class=PlainTextResponse,
+        responses=declare_json_errors({**COMMON_ERRORS, **UNAUTHORIZED_ERROR}),
+    )
     def metrics() -> Response:
         """Return metrics in the Prometheus text format."""
         return Response(format_prometheus_text(store), media_type=CONTENT_TYPE_PLAIN_0_0_4)

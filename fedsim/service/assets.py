@@ -14,8 +14,8 @@ from starlette.responses import Response
 
 from fedsim.metrics import METRICS
 
-TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-PAGE = (
+MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
+DASHBOARD_FILES = (
     "index.html", "style.css", "icon.svg", "main.js", "dom.js", "format.js", "charts.js", "list.js", "run.js",
     "panels.js", "compare.js",
 )  # fmt: skip
@@ -45,7 +45,7 @@ class Asset:
 
     def build_response(self, request: Request) -> Response:
         """Return the file, compressed if the client accepts gzip, or 304 if the client's copy is current."""
-        kind = f"{TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
+        kind = f"{MEDIA_TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
         # With `no-cache` the browser revalidates its copy each time, so an upgrade takes effect immediately.
         headers = {"etag": self.etag, "cache-control": "no-cache", "vary": "accept-encoding"}
         if self.etag in request.headers.get("if-none-match", ""):
@@ -62,11 +62,11 @@ class DisplayNamesModule(Asset):
     @cached_property
     def content(self) -> bytes:
         """The JavaScript source, which exports the metrics' display names as `TITLES`."""
-        titles = {name: metric.words for name, metric in METRICS.items()}
+        titles = {name: metric.display_name for name, metric in METRICS.items()}
         return f"export const TITLES = {json.dumps(titles)};\n".encode()
 
 
-ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in PAGE} | {
+ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
     "words.js": DisplayNamesModule("fedsim.metrics", "words.js"),
     "look.css": Asset("fedsim.analysis", "page/look.css"),
     "plotly.min.js": Asset("plotly", "package_data/plotly.min.js"),

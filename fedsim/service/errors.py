@@ -7,52 +7,54 @@ from typing import Annotated, Any, get_args
 from pydantic import BaseModel, Field
 
 
-class Refusal(BaseModel):
+class ErrorResponse(BaseModel):
     """The body of an HTTP error response, with the reason in one line."""
 
     detail: str
 
 
-class RefusalDetail(BaseModel):
+class ValidationProblem(BaseModel):
     """One validation error and its location in the request."""
 
     at: Annotated[str, Field(max_length=200, description="Dotted path of the invalid value")]
     problem: Annotated[str, Field(max_length=500)]
 
 
-class Malformed(BaseModel):
+class ValidationErrorResponse(BaseModel):
     """The body of the HTTP response to a malformed request, with up to 20 validation errors."""
 
-    detail: Annotated[list[RefusalDetail], Field(max_length=20)]
+    detail: Annotated[list[ValidationProblem], Field(max_length=20)]
 
 
-Answers = dict[int | str, dict[str, Any]]
+ResponseDeclarations = dict[int | str, dict[str, Any]]
 
 
-def _declare_response(description: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
+def _declare_response(description: str, model: Any = ErrorResponse, header: str | None = None) -> dict[str, Any]:
     declared = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
     return {"description": description, "model": model, **declared}
 
 
-EVERYWHERE: Answers = {
-    400: _declare_response("The request is invalid", Refusal | Malformed),
+COMMON_ERRORS: ResponseDeclarations = {
+    400: _declare_response("The request is invalid", ErrorResponse | ValidationErrorResponse),
     405: _declare_response("The method is not allowed; HEAD is not supported", header="allow"),
     413: _declare_response("The body is too large"),
     414: _declare_response("The query is too long"),
     503: _declare_response("The store is temporarily unavailable; retry later", header="retry-after"),
 }
 """The errors that any route may return."""
-LOCKED: Answers = {401: _declare_response("A token is needed", header="www-authenticate")}
-ASKED: Answers = {
-    **EVERYWHERE,
-    **LOCKED,
-    422: _declare_response("A parameter or the body failed validation", Malformed),
+UNAUTHORIZED_ERROR: ResponseDeclarations = {401: _declare_response("A token is needed", header="www-authenticate")}
+API_ERRORS: ResponseDeclarations = {
+    **COMMON_ERRORS,
+    **UNAUTHORIZED_ERROR,
+    422: _declare_response("A parameter or the body failed validation", ValidationErrorResponse),
 }
-MISSING: Answers = {404: _declare_response("There is no such run")}
-FOREIGN: Answers = {403: _declare_response("The run was started by another sender; nothing was recorded")}
+NOT_FOUND_ERROR: ResponseDeclarations = {404: _declare_response("There is no such run")}
+FORBIDDEN_ERROR: ResponseDeclarations = {
+    403: _declare_response("The run was started by another sender; nothing was recorded")
+}
 
 
-def declare_json_errors(responses: Answers) -> Answers:
+def declare_json_errors(responses: ResponseDeclarations) -> ResponseDeclarations:
     """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
     return {status: _to_json(declared) for status, declared in responses.items()}
 

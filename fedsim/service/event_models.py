@@ -19,27 +19,27 @@ from pydantic import (
     model_validator,
 )
 
-from fedsim.metrics.event_json import from_plain
+from fedsim.metrics.event_json import event_from_dict
 from fedsim.metrics.events import Event
 from fedsim.service.tally import MAX_EVENTS
 
-LATEST_S = 253_370_764_800
+MAX_TIMESTAMP_S = 253_370_764_800
 """The start of the year 9999, the last year that date libraries support."""
-MOST_CELLS = 2**40
+MAX_ARRAY_ELEMENTS = 2**40
 """The maximum product of an array's nonzero dimensions. NumPy overflows on huge shapes even if the array is empty."""
 
 RunId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="Usually 16 hexadecimal digits")]
 Round = Annotated[int, Field(ge=0, le=10**9)]
 Count = Annotated[int, Field(ge=0, le=2**53)]
-Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0, le=LATEST_S, description="Unix time")]
-Word = Annotated[str, Field(max_length=64)]
-Line = Annotated[str, Field(max_length=10_000)]
-LONGEST_NAME = 600
+Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0, le=MAX_TIMESTAMP_S, description="Unix time")]
+ShortText = Annotated[str, Field(max_length=64)]
+LongText = Annotated[str, Field(max_length=10_000)]
+MAX_NAME_LENGTH = 600
 """The maximum length of a metric name. It is part of an index key, which PostgreSQL limits to 2,704 bytes."""
-MetricName = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*(\.[^\x00-\x1f\x7f]+)?$", max_length=LONGEST_NAME)]
-VectorName = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]+$", max_length=LONGEST_NAME)]
+MetricName = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*(\.[^\x00-\x1f\x7f]+)?$", max_length=MAX_NAME_LENGTH)]
+VectorName = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]+$", max_length=MAX_NAME_LENGTH)]
 
-DEEPEST = 20
+MAX_SUMMARY_DEPTH = 20
 """The maximum nesting depth of a summary."""
 
 _NOT_FINITE = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
@@ -65,7 +65,7 @@ class _StrictModel(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class Array(_StrictModel):
+class EncodedArray(_StrictModel):
     """A NumPy array in a request: its dtype, its shape, and its little-endian bytes in C order, encoded in base64."""
 
     dtype: Literal["<i8", "<i4", "<i2", "|i1", "<u8", "<u4", "<u2", "|u1", "<f8", "<f4", "|b1"]
@@ -73,8 +73,8 @@ class Array(_StrictModel):
     data: str
 
     @model_validator(mode="after")
-    def _check_size(self) -> Array:
-        if math.prod(max(1, length) for length in self.shape) > MOST_CELLS:
+    def _check_size(self) -> EncodedArray:
+        if math.prod(max(1, length) for length in self.shape) > MAX_ARRAY_ELEMENTS:
             raise ValueError(f"shape {self.shape} is too large")
         try:
             content = base64.b64decode(self.data, validate=True)
@@ -87,7 +87,7 @@ class Array(_StrictModel):
         return self
 
 
-Vectors = Annotated[dict[VectorName, Array], Field(max_length=50)]
+Vectors = Annotated[dict[VectorName, EncodedArray], Field(max_length=50)]
 
 
 class _Event(_StrictModel):
@@ -96,27 +96,27 @@ class _Event(_StrictModel):
 
     def to_event(self) -> Event:
         """Convert this validated item of a request to the event that the database stores."""
-        return from_plain(self.model_dump())
+        return event_from_dict(self.model_dump())
 
 
-class Started(_Event):
+class RunStartedEvent(_Event):
     """The event that reports that a run has started or resumed."""
 
     event: Literal["RunStarted"]
-    name: Line
-    strategy: Line
+    name: LongText
+    strategy: LongText
     seed: Annotated[int, Field(ge=0, lt=2**128)]
     num_clients: Count
     rounds: Count
     scenario: Annotated[str, Field(max_length=32_000_000)] = ""
-    scenario_hash: Line = ""
-    schedule_hash: Line = ""
-    versions: Annotated[dict[Word, Line], Field(max_length=100)] = Field(default_factory=dict)
-    folder: Line = ""
-    store: Line = ""
+    scenario_hash: LongText = ""
+    schedule_hash: LongText = ""
+    versions: Annotated[dict[ShortText, LongText], Field(max_length=100)] = Field(default_factory=dict)
+    folder: LongText = ""
+    store: LongText = ""
 
 
-class Done(_Event):
+class RoundDoneEvent(_Event):
     """The event that reports the metrics of a finished training round."""
 
     event: Literal["RoundDone"]
@@ -134,26 +134,26 @@ class EvaluatedEvent(_Event):
     vectors: Vectors = Field(default_factory=dict)
 
 
-class Noticed(_Event):
+class NoticeEvent(_Event):
     """The event that reports something unexpected in a run, such as a crash or a retry."""
 
     event: Literal["Notice"]
     round: Round
-    kind: Line
+    kind: LongText
     text: Annotated[str, Field(max_length=1_000_000)]
     client: Count | None = None
     host: Annotated[str, Field(max_length=200)] | None = None
     attempt: Round = 0
 
 
-class Voided(_Event):
+class RolledBackEvent(_Event):
     """The event that reports that a run has returned to a checkpoint. The results of later rounds are discarded."""
 
     event: Literal["RolledBack"]
     round: Round
 
 
-class Ended(_Event):
+class RunEndedEvent(_Event):
     """The event that reports the final status and the summary of a run."""
 
     event: Literal["RunEnded"]
@@ -161,20 +161,23 @@ class Ended(_Event):
     summary: dict[str, Any] = Field(default_factory=dict)
 
     @model_validator(mode="after")
-    def _check_depth(self) -> Ended:
+    def _check_depth(self) -> RunEndedEvent:
         level: list[Any] = [self.summary]
-        for _ in range(DEEPEST):
+        for _ in range(MAX_SUMMARY_DEPTH):
             level = [inner for item in level for inner in _list_children(item)]
             if not level:
                 return self
-        raise ValueError(f"summary is nested deeper than {DEEPEST} levels")
+        raise ValueError(f"summary is nested deeper than {MAX_SUMMARY_DEPTH} levels")
 
 
 def _list_children(value: Any) -> list[Any]:
     return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
 
 
-AnyEvent = Annotated[Started | Done | EvaluatedEvent | Noticed | Voided | Ended, Field(discriminator="event")]
+AnyEvent = Annotated[
+    RunStartedEvent | RoundDoneEvent | EvaluatedEvent | NoticeEvent | RolledBackEvent | RunEndedEvent,
+    Field(discriminator="event"),
+]
 """One element of the body of POST /api/events. The key `event` selects the type."""
 
 

@@ -17,14 +17,14 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedsim.service.tally import JsonTokenCounter, TooManyError
-from fedsim.store.senders import NOBODY, hash_token
+from fedsim.store.senders import ANONYMOUS_SENDER, hash_token
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 COOKIE = "fedsim_session"
-OPEN_PATHS = ("/healthz", "/login", "/static/style.css")
+PUBLIC_PATHS = ("/healthz", "/login", "/static/style.css")
 """The paths that need no token. They reveal nothing about runs."""
 
-HEADERS = {
+SECURITY_HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; "
         "connect-src 'self'; manifest-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
@@ -85,7 +85,7 @@ class AccessRules:
         If the service needs no token, every request has the anonymous identity "".
         """
         if self.token is None:
-            return NOBODY
+            return ANONYMOUS_SENDER
         kind, _, token_text = headers.get("authorization", "").partition(" ")
         if kind.lower() == "bearer" and self.is_valid_token(token_text.strip()):
             return hash_token(token_text.strip())
@@ -139,7 +139,7 @@ class AccessMiddleware:
             if message["type"] == "http.response.start":
                 response_started = True
                 headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
+                for name, value in SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
                 if scope["path"].startswith("/api/"):
                     headers.setdefault("cache-control", "no-store")
@@ -190,7 +190,7 @@ class AccessMiddleware:
             )
         if len(scope.get("query_string", b"")) > access.limits.query_bytes:
             return _build_error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
-        if scope["path"] not in OPEN_PATHS and sender is None:
+        if scope["path"] not in PUBLIC_PATHS and sender is None:
             if "text/html" in headers.get("accept", "") and scope["method"] == "GET":
                 return HTMLResponse(_LOGIN_PAGE.format(note=""), 401, {"www-authenticate": "Bearer"})
             refusal = _build_error_response(401, "a token is needed; send the header Authorization: Bearer TOKEN")
@@ -250,7 +250,7 @@ def _build_error_response(status: int, text: str) -> Response:
 def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | None:
     """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
     try:
-        counter.count_piece(chunk)
+        counter.count_chunk(chunk)
     except TooManyError as error:
         return _build_error_response(413, str(error))
     except ValueError as error:

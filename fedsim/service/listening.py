@@ -7,7 +7,7 @@ import socket
 import uvicorn
 from fastapi import FastAPI
 
-from fedsim.service.protocol import HEADER_BYTES, TimeoutProtocol, connection_limit
+from fedsim.service.protocol import MAX_HEADER_BYTES, TimeoutProtocol, compute_connection_limit
 
 BACKLOG = 2048
 
@@ -22,9 +22,9 @@ class Server(uvicorn.Server):
             access_log=False,
             server_header=False,
             http=TimeoutProtocol,
-            h11_max_incomplete_event_size=HEADER_BYTES,
+            h11_max_incomplete_event_size=MAX_HEADER_BYTES,
             timeout_keep_alive=5,
-            limit_concurrency=connection_limit(),
+            limit_concurrency=compute_connection_limit(),
             ws="none",
             timeout_graceful_shutdown=5,
         )

@@ -17,7 +17,7 @@ from fedsim.store.database import Store
 
 T = TypeVar("T")
 
-SHOWN = (
+PAGE_METRICS = (
     "test_accuracy", "test_loss", "train_loss", "distance", "update_variance", "cohort_size", "num_invited",
     "memory_age_mean", "memory_age_max", "objective_tv", "round_s", "virtual_s", "consensus_distance",
     "node_accuracy_mean", "node_accuracy_min", "node_accuracy_q10", "node_accuracy_median", "node_accuracy_q90",
@@ -25,8 +25,8 @@ SHOWN = (
     "staleness_max",
 )  # fmt: skip
 """The metrics on a run's page, in addition to the task metrics and the tagged metrics below."""
-OF_TASKS = ("test_", "client_", "personal_", "last_seen_")
-FAMILIES = (
+TASK_METRIC_PREFIXES = ("test_", "client_", "personal_", "last_seen_")
+TAGGED_PAGE_METRICS = (
     "cluster_accuracy",
     "cluster_client_accuracy",
     "cluster_loss",
@@ -37,7 +37,7 @@ FAMILIES = (
     "variance_merged",
 )
 MAX_TAGGED = 200
-PHASES = (
+PHASE_METRICS = (
     "choose_s", "send_s", "train_s", "ship_s", "reduce_s", "step_s", "record_s", "evaluate_s", "save_s", "probe_s",
 )  # fmt: skip
 
@@ -45,16 +45,16 @@ PHASES = (
 def select_page_metrics(store: Store, run: str) -> list[str]:
     """Return the names of the metrics that the dashboard shows on a run's page."""
     reported = queries.list_metric_names(store, run)
-    tagged = [name for name in reported if name.split(".")[0] in FAMILIES and "." in name]
-    task_metrics = [name for name in reported if name.startswith(OF_TASKS) and name not in SHOWN]
-    return [name for name in SHOWN if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
+    tagged = [name for name in reported if name.split(".")[0] in TAGGED_PAGE_METRICS and "." in name]
+    task_metrics = [name for name in reported if name.startswith(TASK_METRIC_PREFIXES) and name not in PAGE_METRICS]
+    return [name for name in PAGE_METRICS if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
 
 
 def build_snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the initial data for a run's dashboard page (curves and phase times), and the last round of each curve."""
     curves = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
     last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
-    phases = queries.read_averages(store, run, PHASES)
+    phases = queries.read_averages(store, run, PHASE_METRICS)
     return {
         "series": {name: downsample(series, points) for (_, name), series in curves.items()},
         "phases": phases,
@@ -68,7 +68,7 @@ def downsample(series: queries.Series, points: int) -> dict[str, Any]:
     return {"round": rounds[indices].tolist(), "value": to_json_list(values[indices])}
 
 
-async def run_changes(
+async def stream_run_changes(
     store: Store, run: str, points: int, poll_s: float, closing: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEvent]:
     """Stream a run's progress: a `snapshot` event, `rounds` events with new values, and finally an `end` event.
@@ -100,7 +100,9 @@ async def run_changes(
         await anyio.sleep(poll_s)
 
 
-async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool]) -> AsyncIterator[ServerSentEvent]:
+async def stream_run_list_changes(
+    store: Store, poll_s: float, closing: Callable[[], bool]
+) -> AsyncIterator[ServerSentEvent]:
     """Yield a `changed` event immediately, and another whenever any run starts, advances or ends."""
     before: tuple[int, float, int] | None = None
     while not closing():
@@ -132,7 +134,9 @@ def _build_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
     return ServerSentEvent(event=name, raw_data=json.dumps(content, allow_nan=False, separators=(",", ":")))
 
 
-async def limited(source: AsyncIterator[ServerSentEvent], on_end: Callable[[], None]) -> AsyncIterator[ServerSentEvent]:
+async def stream_with_cleanup(
+    source: AsyncIterator[ServerSentEvent], on_end: Callable[[], None]
+) -> AsyncIterator[ServerSentEvent]:
     """Yield the events of `source`, and call `on_end` when the stream ends for any reason."""
     try:
         async for event in source:

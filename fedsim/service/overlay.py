@@ -10,11 +10,11 @@ import numpy.typing as npt
 
 from fedsim.analysis.bands import ConfidenceBand, align_series, compute_band
 from fedsim.analysis.grouping import RunDescription, RunGroup, group_by_scenario
-from fedsim.analysis.paired import LEVEL, ConfidenceInterval, adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.paired import CONFIDENCE_LEVEL, ConfidenceInterval, adjust_by_holm, paired_difference, t_interval
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.service.thinning import select_point_indices
 from fedsim.store.database import Store
-from fedsim.store.queries import Pair, Series, finite_or_none, read_series
+from fedsim.store.queries import RunMetricKey, Series, finite_or_none, read_series
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 AXES: dict[str, tuple[str, ...]] = {
@@ -30,7 +30,9 @@ AXES: dict[str, tuple[str, ...]] = {
 Vector = npt.NDArray[np.float64]
 
 
-def build_overlay(store: Store, runs: Sequence[RunDescription], metric: str, axis: Axis, points: int) -> dict[str, Any]:
+def build_comparison_data(
+    store: Store, runs: Sequence[RunDescription], metric: str, axis: Axis, points: int
+) -> dict[str, Any]:
     """Return the curves of one metric for several runs, with bands and a table of differences.
 
     Every curve has at most `points` points, including the last one. A band's `x` is the mean over its seeds in the same
@@ -50,7 +52,7 @@ def build_overlay(store: Store, runs: Sequence[RunDescription], metric: str, axi
     return {
         "metric": metric,
         "x": axis,
-        "level": LEVEL,
+        "level": CONFIDENCE_LEVEL,
         "runs": curves,
         "groups": bands,
         "table": _build_table(grouped, series, metric),
@@ -58,7 +60,12 @@ def build_overlay(store: Store, runs: Sequence[RunDescription], metric: str, axi
 
 
 def _build_curve(
-    description: RunDescription, group: RunGroup, series: Mapping[Pair, Series], metric: str, axis: Axis, points: int
+    description: RunDescription,
+    group: RunGroup,
+    series: Mapping[RunMetricKey, Series],
+    metric: str,
+    axis: Axis,
+    points: int,
 ) -> dict[str, Any]:
     rounds, values = series[description.run, metric]
     indices = select_point_indices(values, points)
@@ -68,20 +75,20 @@ def _build_curve(
 
 
 def _build_group_band(
-    group: RunGroup, series: Mapping[Pair, Series], metric: str, axis: Axis, points: int
+    group: RunGroup, series: Mapping[RunMetricKey, Series], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
-    runs = [run for run in group.by_seed.values() if (run, metric) in series]
-    band: ConfidenceBand = compute_band([series[run, metric] for run in runs], ended=bool(group.results)).clip_to_range(
-        *get_metric_bounds(metric)
-    )
+    runs = [run for run in group.run_id_by_seed.values() if (run, metric) in series]
+    band: ConfidenceBand = compute_band(
+        [series[run, metric] for run in runs], is_finished=bool(group.successful_run_ids)
+    ).clip_to_range(*get_metric_bounds(metric))
     indices = select_point_indices(band.mean, points)
     rounds = band.rounds[indices].astype(np.int64)
     x_by_seed = [(series[run, metric][0], _compute_x_values(series, run, axis, series[run, metric][0])) for run in runs]
     x = _compute_mean_x(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
     return {
         "label": group.label,
-        "seeds": sorted(group.by_seed),
-        "not_counted": group.not_counted,
+        "seeds": sorted(group.run_id_by_seed),
+        "not_counted": group.excluded_runs_note,
         "runs": [description.run for description in group.runs],
         "round": rounds.tolist(),
         "x": to_json_list(x),
@@ -100,7 +107,9 @@ def _compute_mean_x(x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], r
     return mean
 
 
-def _compute_x_values(series: Mapping[Pair, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]) -> Vector:
+def _compute_x_values(
+    series: Mapping[RunMetricKey, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]
+) -> Vector:
     """Return the x value of each of a run's `rounds` on `axis`, or NaN if the run lacks the metrics for that axis."""
     if axis == "round":
         return rounds.astype(np.float64)
@@ -116,10 +125,16 @@ def _compute_x_values(series: Mapping[Pair, Series], run: str, axis: Axis, round
     return at
 
 
-def _build_table(grouped: Sequence[RunGroup], series: Mapping[Pair, Series], metric: str) -> list[dict[str, Any]]:
+def _build_table(
+    grouped: Sequence[RunGroup], series: Mapping[RunMetricKey, Series], metric: str
+) -> list[dict[str, Any]]:
     """Return a row for each group: its last values over seeds, and the paired difference to the first group."""
     final_values = [
-        {seed: _get_last_value(series[run, metric]) for seed, run in group.results.items() if (run, metric) in series}
+        {
+            seed: _get_last_value(series[run, metric])
+            for seed, run in group.successful_run_ids.items()
+            if (run, metric) in series
+        }
         for group in grouped
     ]
     differences = []
@@ -136,7 +151,7 @@ def _build_table(grouped: Sequence[RunGroup], series: Mapping[Pair, Series], met
                 **_serialize_interval(difference),
                 "p_value": finite_or_none(difference.p_value),
                 "p_holm": finite_or_none(adjusted[index - 1]),
-                "verdict": difference.verdict,
+                "verdict": difference.significant_side,
             }
         rows.append(row)
     return rows

@@ -17,9 +17,9 @@ from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.queries import RUNS, read_latest_values, read_series
 
-MOST_RUNS = 20
+MAX_EXPORTED_RUNS = 20
 """How many of the most recently updated runs are exported. This bounds the number of time series."""
-NAMED = 60
+MAX_LABEL_LENGTH = 60
 """Run and strategy names are cut to this many characters in Prometheus labels."""
 GAUGES = (
     "test_accuracy", "test_loss", "train_loss", "update_variance", "cohort_size", "memory_age_mean",
@@ -27,7 +27,7 @@ GAUGES = (
 )  # fmt: skip
 TRAFFIC = ("bytes_down", "bytes_up", "bytes_exchanged")
 LABELS = ["run", "name", "strategy", "seed"]
-WINDOW = 20
+SPEED_WINDOW_ROUNDS = 20
 """The number of recent rounds over which rounds per second are averaged."""
 
 
@@ -48,12 +48,16 @@ class _RunCollector(Collector):
         with store.reading() as connection:
             states = connection.execute(select(RUNS.status, func.count()).group_by(RUNS.status)).all()
             columns = (RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.round, RUNS.updated)
-            runs = connection.execute(select(*columns).order_by(RUNS.updated.desc(), RUNS.run).limit(MOST_RUNS)).all()
+            runs = connection.execute(
+                select(*columns).order_by(RUNS.updated.desc(), RUNS.run).limit(MAX_EXPORTED_RUNS)
+            ).all()
         counts = GaugeMetricFamily("fedsim_runs", "Number of runs in the database, by status", labels=["status"])
         for status, count in states:
             counts.add_metric([status], count)
         yield counts
-        labels_by_run = {row.run: [row.run, row.name[:NAMED], row.strategy[:NAMED], row.seed] for row in runs}
+        labels_by_run = {
+            row.run: [row.run, row.name[:MAX_LABEL_LENGTH], row.strategy[:MAX_LABEL_LENGTH], row.seed] for row in runs
+        }
         round = GaugeMetricFamily("fedsim_round", "Last completed round", labels=LABELS)
         age = GaugeMetricFamily("fedsim_seconds_since_update", "Seconds since the run's last event", labels=LABELS)
         for row in runs:
@@ -83,8 +87,12 @@ class _RunCollector(Collector):
                 if total is not None:
                     traffic.add_metric([*labels_by_run[run], metric.removeprefix("bytes_")], total)
         yield traffic
-        speed = GaugeMetricFamily("fedsim_rounds_per_second", f"Speed over the last {WINDOW} rounds", labels=LABELS)
-        recent = read_series(self._store, {(run, "round_s"): reached[run] - WINDOW for run in labels_by_run})
+        speed = GaugeMetricFamily(
+            "fedsim_rounds_per_second", f"Speed over the last {SPEED_WINDOW_ROUNDS} rounds", labels=LABELS
+        )
+        recent = read_series(
+            self._store, {(run, "round_s"): reached[run] - SPEED_WINDOW_ROUNDS for run in labels_by_run}
+        )
         for (run, _), (_, seconds) in recent.items():
             if seconds.sum() > 0:
                 speed.add_metric(labels_by_run[run], len(seconds) / float(seconds.sum()))

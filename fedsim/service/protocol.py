@@ -9,13 +9,13 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from fedsim.system.portable import get_open_file_limit
 
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 """The time allowed for a request's headers, counted from the connection or from the request's first byte."""
-HEADER_BYTES = 32_768
+MAX_HEADER_BYTES = 32_768
 """The maximum size of a request line with its headers."""
 
 
-def connection_limit() -> int:
+def compute_connection_limit() -> int:
     """Return the maximum number of HTTP connections. Half of the file descriptors are reserved for the database."""
     return max(8, min(1_000, get_open_file_limit(2_000) // 2))
 
@@ -28,7 +28,7 @@ class TimeoutProtocol(H11Protocol):
     connection is closed.
     """
 
-    request_s = REQUEST_S
+    request_s = REQUEST_TIMEOUT_S
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -41,7 +41,7 @@ class TimeoutProtocol(H11Protocol):
         waiting = sorted(
             (connection for connection in connections if connection._is_waiting), key=TimeoutProtocol._get_waiting_start
         )
-        limit = connection_limit()
+        limit = compute_connection_limit()
         if len(waiting) > limit // 2:
             waiting[0]._close_connection()
         elif len(same_peer) > limit * 3 // 4:

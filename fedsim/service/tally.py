@@ -8,7 +8,7 @@ MAX_EVENTS = 5_000
 MAX_TOKENS_PER_EVENT = 40_000
 """The limit on brackets, commas and strings in one event. A round with 2,000 metrics has about 5,000."""
 MAX_TOKENS_PER_BODY = 1_000_000
-DEEPEST = 40
+MAX_DEPTH = 40
 """The maximum nesting depth. A round with vectors has depth five."""
 
 _TOKEN = re.compile(rb'["\[\]{},]')
@@ -23,8 +23,8 @@ class JsonTokenCounter:
     """Counts the tokens of a JSON text that arrives in chunks. A string of any length is one token.
 
     >>> counter = JsonTokenCounter()
-    >>> counter.count_piece(b'[{"a": "x,[')
-    >>> counter.count_piece(b'y"}, {}]')
+    >>> counter.count_chunk(b'[{"a": "x,[')
+    >>> counter.count_chunk(b'y"}, {}]')
     >>> counter.events
     2
     """
@@ -37,7 +37,7 @@ class JsonTokenCounter:
         self._in_string = False
         self._escaped = False
 
-    def count_piece(self, chunk: bytes) -> None:
+    def count_chunk(self, chunk: bytes) -> None:
         """Count the tokens in the next chunk of the JSON text.
 
         Raises TooManyError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
@@ -77,8 +77,8 @@ class JsonTokenCounter:
             self._in_event = 0
         self._in_event += 1
         self._in_all += 1
-        if self._depth > DEEPEST:
-            raise ValueError(f"the body is nested deeper than {DEEPEST} levels")
+        if self._depth > MAX_DEPTH:
+            raise ValueError(f"the body is nested deeper than {MAX_DEPTH} levels")
         if self.events > MAX_EVENTS:
             raise TooManyError(f"the body has too many events; send at most {MAX_EVENTS} events at once")
         if self._in_event > MAX_TOKENS_PER_EVENT or self._in_all > MAX_TOKENS_PER_BODY:

@@ -44,7 +44,7 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
             known = bool(store.runs([run]))
             expected = Counter(name for event in rounds for name in event.values)
             # The store holds only values that the run reported, so equal counts mean that nothing is missing.
-            if known and expected.items() <= store.counts(run, len(rounds)).items():
+            if known and expected.items() <= store.count_stored_rounds(run, len(rounds)).items():
                 return []
             stored = {(metric, round) for _, round, metric, _ in store.values([run])}
     except OperationalError:  # locked or unreachable: the unwritten events are in the spool

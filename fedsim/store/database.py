@@ -17,15 +17,15 @@ import numpy.typing as npt
 from sqlalchemy import URL, Connection, func, select
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import get_sqlite_file, hide_password, parse
+from fedsim.metrics.address import get_sqlite_file, hide_password, parse_store_address
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Event
 from fedsim.store import schema
 from fedsim.store.engines import create_store_engine
-from fedsim.store.rows import apply
+from fedsim.store.rows import write_events
 from fedsim.store.senders import claim_runs
 
-BUSY_S = 1.0
+LOCK_TIMEOUT_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""
 
 
@@ -58,7 +58,7 @@ class RunRow:
 class Store:
     """A connection to the store, the database of runs and their metrics. Use as a context manager, or call `close`."""
 
-    def __init__(self, address: str | Path | URL, *, create: bool = True, busy_s: float = BUSY_S) -> None:
+    def __init__(self, address: str | Path | URL, *, create: bool = True, busy_s: float = LOCK_TIMEOUT_S) -> None:
         """Open a results database.
 
         Parameters
@@ -74,7 +74,7 @@ class Store:
         StoreError : the database has a newer schema or does not belong to fedsim.
         sqlalchemy.exc.DBAPIError : the database is unreachable or locked, or the file is not a database.
         """
-        self.url = address if isinstance(address, URL) else parse(address)
+        self.url = address if isinstance(address, URL) else parse_store_address(address)
         self._create, self._file = create, get_sqlite_file(self.url)
         if create and self._file is not None:
             self._file.parent.mkdir(parents=True, exist_ok=True)  # the engine's settings depend on this folder
@@ -94,7 +94,7 @@ class Store:
         try:
             if self._create:
                 with self.writing() as connection:
-                    schema.prepare(connection)
+                    schema.create_or_check_tables(connection)
             else:
                 self._check_tables()
         except BaseException:
@@ -124,7 +124,7 @@ class Store:
         with self.writing() as connection:
             if sender is not None:
                 claim_runs(connection, {event.run for event in events}, sender)
-            apply(connection, events)
+            write_events(connection, events)
 
     def runs(self, among: Sequence[str] | None = None) -> list[RunRow]:
         """Return all runs in the database, or those whose ids are in `among`, newest first."""
@@ -167,7 +167,7 @@ class Store:
         nan = float("nan")
         return [(run, round, metric, nan if value is None else value) for run, round, metric, value in rows]
 
-    def counts(self, run: str, last: int) -> dict[str, int]:
+    def count_stored_rounds(self, run: str, last: int) -> dict[str, int]:
         """Return, for each metric of a run, how many of the rounds 1 to `last` have a value."""
         table = schema.metrics.c
         query = select(table.metric, func.count()).where(table.run == run, table.round.between(1, last))
@@ -207,4 +207,4 @@ class Store:
                 raise schema.StoreError(
                     f"{self}: this database is not a fedsim store, because it lacks fedsim's tables"
                 )
-            schema.check(connection)
+            schema.check_schema_version(connection)

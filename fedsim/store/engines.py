@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 JOURNAL_VARIABLE = "FEDSIM_SQLITE_JOURNAL"
 """The environment variable that overrides the choice of SQLite's journal mode: `wal` or `delete`."""
-ROLLBACK_BUSY_S = 4.0
+ROLLBACK_LOCK_TIMEOUT_S = 4.0
 """The minimum lock timeout in seconds with a rollback journal, where readers block writers and commits are slow."""
 CONNECT_TIMEOUT_S = 5
 POSTGRES_TIMEOUTS_MS = {"statement_timeout": 60_000, "lock_timeout": 10_000}
@@ -29,7 +29,7 @@ POSTGRES_TIMEOUTS_MS = {"statement_timeout": 60_000, "lock_timeout": 10_000}
 JournalMode = Literal["wal", "delete"]
 
 
-def check_setup(url: URL) -> None:
+def check_database_setup(url: URL) -> None:
     """Raise ScenarioError if the database driver is missing or the SQLite journal mode is invalid."""
     if get_sqlite_file(url) is not None:
         _read_requested_journal_mode()
@@ -39,7 +39,7 @@ def check_setup(url: URL) -> None:
 
 def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     """Create the SQLAlchemy engine for a database URL. The lock timeout `busy_s` and `writes` apply only to SQLite."""
-    check_setup(url)
+    check_database_setup(url)
     return _create_postgres_engine(url) if get_sqlite_file(url) is None else _create_sqlite_engine(url, busy_s, writes)
 
 
@@ -70,7 +70,7 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
             _warn_about_stale_caches(file, mount.type)
     if parameters:
         url = url.set(database=f"file:{quote(str(file))}").update_query_dict({**parameters, "uri": "true"})
-    timeout = max(busy_s, ROLLBACK_BUSY_S) if mode == "delete" else busy_s
+    timeout = max(busy_s, ROLLBACK_LOCK_TIMEOUT_S) if mode == "delete" else busy_s
     # Without an isolation level the driver starts no transactions; `begin` below does.
     engine = create_engine(url, connect_args={"timeout": timeout, "isolation_level": None})
 

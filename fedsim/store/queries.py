@@ -13,19 +13,19 @@ from sqlalchemy import Row, bindparam, exists, func, literal, select, true
 from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.metrics.event_json import to_json_types
-from fedsim.metrics.registry import HEADLINES
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.search import RunFilter, find_runs
 
 RUNS, METRICS = schema.runs.c, schema.metrics.c
-SHORT = [RUNS[name] for name in ("run", "name", "strategy", "seed", "num_clients", "rounds", "status", "round")]
-TIMES = [RUNS.started, RUNS.updated, RUNS.ended]
+LIST_COLUMNS = [RUNS[name] for name in ("run", "name", "strategy", "seed", "num_clients", "rounds", "status", "round")]
+TIME_COLUMNS = [RUNS.started, RUNS.updated, RUNS.ended]
 
 Unreachable = SQLAlchemyError
 """The exception that every function here raises when the database is unavailable."""
 
-Pair = tuple[str, str]
+RunMetricKey = tuple[str, str]
 """A run id and a metric name."""
 Series = tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]
 
@@ -34,7 +34,7 @@ def list_runs(store: Store, which: RunFilter, limit: int, offset: int) -> tuple[
     """Return one page of runs, newest first, and the total number of matching runs."""
     matches = find_runs(store, which)
     page = matches[offset : offset + limit]
-    query = select(*SHORT, *TIMES, RUNS.summary).where(RUNS.run.in_([match.run for match in page]))
+    query = select(*LIST_COLUMNS, *TIME_COLUMNS, RUNS.summary).where(RUNS.run.in_([match.run for match in page]))
     with store.reading() as connection:
         rows = {row.run: _summarize_row(row) for row in connection.execute(query)}
     shown = [{**rows[match.run], "group": match.group, "tags": match.tags} for match in page if match.run in rows]
@@ -99,7 +99,7 @@ _SERIES = (
 )
 
 
-def read_series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[Pair, Series]:
+def read_series(store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10**9) -> dict[RunMetricKey, Series]:
     """Return the (rounds, values) series of each (run, metric) key in `wanted`, with at most `most` points each.
 
     `wanted` maps each key to a round number, and only later rounds are returned.
@@ -128,7 +128,7 @@ def read_rounds(store: Store, run: str, since: int, limit: int) -> list[dict[str
     return [by_round[round] for round in sorted(by_round)[:limit]]
 
 
-def read_latest_values(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
+def read_latest_values(store: Store, pairs: Iterable[RunMetricKey]) -> dict[RunMetricKey, float]:
     """Return the most recent value of each (run id, metric name) pair. Pairs without values are omitted."""
     query = select(METRICS.value).where(METRICS.run == bindparam("of"), METRICS.metric == bindparam("name"))
     query = query.order_by(METRICS.round.desc()).limit(1)
@@ -149,9 +149,9 @@ def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, f
     return {metric: float(value) for metric, value in rows if value is not None}
 
 
-def find_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
+def find_main_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
     """Return the metric to show for each run in the run list: its accuracy, or else another main metric."""
-    run_ids, names = list(runs), ("personal_accuracy_mean", *HEADLINES)
+    run_ids, names = list(runs), ("personal_accuracy_mean", *MAIN_METRICS)
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
     ]

@@ -11,13 +11,13 @@ from typing import Any
 
 from sqlalchemy import Connection, Table, bindparam, case, delete, update
 
-from fedsim.metrics.event_json import array_bytes, to_json_types
+from fedsim.metrics.event_json import array_to_bytes, to_json_types
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.store import schema
 
 Row = tuple[Any, ...]
 """The values of a row, in the order of the columns."""
-MOST_CELLS = 999
+MAX_SQL_PARAMETERS = 999
 """The most parameters per statement that every version of SQLite accepts."""
 
 
@@ -46,7 +46,7 @@ class _PendingRows:
             self.progress.clear()
 
 
-def apply(connection: Connection, events: Iterable[Event]) -> None:
+def write_events(connection: Connection, events: Iterable[Event]) -> None:
     """Write the events of one or more runs to the database tables in order, inside the caller's transaction."""
     batch = _PendingRows()
     for event in events:
@@ -68,7 +68,7 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
     batch.write(connection)
 
 
-def upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
+def build_upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
     """Return an INSERT that overwrites an existing row with the same primary key, except for the `keep` columns."""
     return _build_upsert(connection.dialect.name, table, keep)
 
@@ -90,7 +90,7 @@ def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> No
     names, key = table.columns.keys(), table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
     changed = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)
-    rows_per_statement = MOST_CELLS // len(names)
+    rows_per_statement = MAX_SQL_PARAMETERS // len(names)
     for first in range(0, len(rows), rows_per_statement):
         chunk = rows[first : first + rows_per_statement]
         connection.exec_driver_sql(
@@ -124,7 +124,7 @@ def _add_metric_rows(batch: _PendingRows, event: RoundDone | Evaluated) -> None:
         number = float(value)
         batch.metrics[run, name, round] = run, name, round, None if number != number else number
     for name, vector in event.vectors.items():
-        dtype, shape, data = array_bytes(vector)
+        dtype, shape, data = array_to_bytes(vector)
         batch.blobs[run, name, round] = run, name, round, dtype, json.dumps(shape), data
     reached, time = batch.progress.get(run, (0, 0.0))
     done = round if isinstance(event, RoundDone) else 0
@@ -143,7 +143,7 @@ def _build_notice_row(event: Notice) -> Row:
 def _write_run_start(connection: Connection, event: RunStarted) -> None:
     # A resumed run keeps its start time and its progress.
     connection.execute(
-        upsert(connection, schema.runs, keep=("started", "round")),
+        build_upsert(connection, schema.runs, keep=("started", "round")),
         {
             "run": event.run,
             "name": sanitize_text(event.name),

@@ -109,7 +109,7 @@ class StoreError(Exception):
     """A database cannot hold fedsim's results, because it has a newer schema or belongs to another program."""
 
 
-def prepare(connection: Connection) -> None:
+def create_or_check_tables(connection: Connection) -> None:
     """Create the tables in an empty database, or check the version of an existing store. Safe to call concurrently.
 
     With SQLite, the caller's transaction already excludes other writers. With PostgreSQL, this function takes a lock.
@@ -125,13 +125,13 @@ def prepare(connection: Connection) -> None:
         metadata.create_all(connection, checkfirst=False)
         connection.execute(version.insert().values(version=VERSION))
         return
-    check(connection)
+    check_schema_version(connection)
     for table in (senders, tags):
         if table.name not in existing:
             table.create(connection)
 
 
-def check(connection: Connection) -> None:
+def check_schema_version(connection: Connection) -> None:
     """Raise StoreError if the database's schema version differs from the one that this fedsim supports."""
     number = connection.execute(version.select()).scalar()
     if number != VERSION:

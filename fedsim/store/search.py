@@ -34,7 +34,7 @@ class RunFilter:
     status: str | None = None
     seed: str | None = None
     tag: str | None = None
-    beside: str | None = None
+    same_study_as: str | None = None
 
 
 class FoundRun(NamedTuple):
@@ -42,16 +42,16 @@ class FoundRun(NamedTuple):
 
     run: str
     folder: str = ""
-    home: str = ""
+    store_folder: str = ""
     tags: Mapping[str, str] = MappingProxyType({})
 
     @property
     def group(self) -> str:
         """The name of the comparison or sweep that the run belongs to, or an empty string for a single run."""
-        return os.path.basename(_get_study_folder(self.folder, self.home))
+        return os.path.basename(_get_study_folder(self.folder, self.store_folder))
 
     @property
-    def tagged(self) -> str:
+    def tags_text(self) -> str:
         """The run's tags and their notes as one line of text."""
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
@@ -66,7 +66,7 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
     query = query.where(and_(true(), *exact)).order_by(RUNS.started.desc(), RUNS.run)
     with store.reading() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
-        reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
+        reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
     tags, home, words = read_tags(store), _find_store_folder(store), (which.text or "").casefold().split()
     study_folder = _get_study_folder(reference_folder, home)
     matches = []
@@ -75,14 +75,14 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
         if (which.tag is not None and which.tag not in run_tags) or (which.tag != ARCHIVED and ARCHIVED in run_tags):
             continue
         if (
-            which.beside is not None
-            and row[0] != which.beside
+            which.same_study_as is not None
+            and row[0] != which.same_study_as
             and (not study_folder or _get_study_folder(row[5], home) != study_folder)
         ):
             continue
         match = FoundRun(row[0], row[5], home, run_tags)
         if words:
-            text = "\n".join((*row, match.group, match.tagged)).casefold()
+            text = "\n".join((*row, match.group, match.tags_text)).casefold()
             if not all(word in text for word in words):
                 continue
         matches.append(match)

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, select
 
 from fedsim.store import schema
 
-NOBODY = ""
+ANONYMOUS_SENDER = ""
 """The sender of a request without a token. It has the same rights as a local process."""
 
 
@@ -23,7 +23,7 @@ def hash_token(token: str | None) -> str:
     >>> hash_token("a"), hash_token(None)
     ('ca978112ca1bbdca', '')
     """
-    return NOBODY if token is None else sha256(token.encode("utf-8", "surrogatepass")).hexdigest()[:16]
+    return ANONYMOUS_SENDER if token is None else sha256(token.encode("utf-8", "surrogatepass")).hexdigest()[:16]
 
 
 def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> None:
@@ -34,13 +34,13 @@ def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> 
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
     new_runs = sorted(set(wanted) - known)
-    if sender != NOBODY and new_runs:
+    if sender != ANONYMOUS_SENDER and new_runs:
         rows = [{"run": run, "sender": sender} for run in new_runs]
         connection.execute(schema.get_insert_statement(connection.dialect.name, table).on_conflict_do_nothing(), rows)
     owner_rows = connection.execute(select(table).where(table.c.run.in_(wanted))).mappings()
     owners = {row["run"]: row["sender"] for row in owner_rows}
     for run in sorted(wanted):
-        if owners.get(run, NOBODY) != sender:
+        if owners.get(run, ANONYMOUS_SENDER) != sender:
             raise RunOwnershipError(
                 f"the run {run} was started by another sender (a different token), so these events were not recorded"
             )

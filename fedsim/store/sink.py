@@ -11,18 +11,18 @@ from pathlib import Path
 
 from sqlalchemy import URL
 
-from fedsim.metrics.address import get_sqlite_file, hide_password, parse
+from fedsim.metrics.address import get_sqlite_file, hide_password, parse_store_address
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SpoolingSink
 from fedsim.metrics.sinks.tracking import check_before_training
 from fedsim.metrics.spool import Spool
 from fedsim.store.database import Store
-from fedsim.store.engines import check_setup
+from fedsim.store.engines import check_database_setup
 
 log = logging.getLogger(__name__)
 
-EACH_S, LATEST_S = 0.05, 2.0
+BATCH_S_PER_RUN, MAX_BATCH_S = 0.05, 2.0
 """Events are batched for EACH_S seconds per active run of this process, up to LATEST_S, to save transactions."""
 
 
@@ -34,8 +34,8 @@ class DatabaseSink(SpoolingSink):
     """
 
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
-        url = parse(address)
-        check_before_training(lambda: check_setup(url), Path(spool).parent)
+        url = parse_store_address(address)
+        check_before_training(lambda: check_database_setup(url), Path(spool).parent)
         super().__init__(spool, hide_password(url))
         self._name = f"the store {hide_password(url)}"
         self._shared = _get_shared_connection(url, busy_s)
@@ -47,7 +47,7 @@ class DatabaseSink(SpoolingSink):
         self._runs.update(starts)
         self._shared.starts |= starts
         super().write(events)
-        self.interval_s = max(Sink.interval_s, min(LATEST_S, EACH_S * len(self._shared.starts)))
+        self.interval_s = max(Sink.interval_s, min(MAX_BATCH_S, BATCH_S_PER_RUN * len(self._shared.starts)))
 
     def close(self) -> None:
         """Try once more to write the buffered events to the database, and warn if any remain."""
@@ -121,7 +121,7 @@ class SpoolOnlySink(Sink):
     """Saves all events in a file, to be delivered once the run folder is moved to the database's machine."""
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
-        self._spool = Spool(spool, hide_password(parse(address)))
+        self._spool = Spool(spool, hide_password(parse_store_address(address)))
 
     def write(self, events: Sequence[Event]) -> None:
         """Append events to the buffer file and flush it to disk."""
@@ -149,10 +149,10 @@ def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
             opened.close()
 
 
-def deliver_home(spool: str | Path) -> None:
+def deliver_spool_to_its_store(spool: str | Path) -> None:
     """Write a file of undelivered events to the SQLite database named in its header. On any error, keep the file."""
     try:
-        url = parse(Spool(spool).read_target_address())
+        url = parse_store_address(Spool(spool).read_target_address())
         if get_sqlite_file(url) is not None:
             deliver_spool(spool, str(get_sqlite_file(url)))
     except Exception as error:  # for example, a running process has the spool open

@@ -10,9 +10,9 @@ from sqlalchemy import delete, select
 from fedsim.core.errors import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.rows import sanitize_text, upsert
+from fedsim.store.rows import build_upsert, sanitize_text
 
-LONGEST = 100
+MAX_TAG_LENGTH = 100
 
 
 def check_tag(tag: str) -> str:
@@ -21,19 +21,19 @@ def check_tag(tag: str) -> str:
     >>> check_tag("best")
     'best'
     """
-    if not tag or len(tag) > LONGEST or not tag.isprintable() or any(letter.isspace() for letter in tag):
-        raise ScenarioError(f"a tag must be one word of at most {LONGEST} characters, got {tag!r}")
+    if not tag or len(tag) > MAX_TAG_LENGTH or not tag.isprintable() or any(letter.isspace() for letter in tag):
+        raise ScenarioError(f"a tag must be one word of at most {MAX_TAG_LENGTH} characters, got {tag!r}")
     return tag
 
 
-def add(store: Store, runs: Iterable[str], tag: str, note: str | None = None) -> None:
+def add_tag(store: Store, runs: Iterable[str], tag: str, note: str | None = None) -> None:
     """Add a tag to runs. `note` replaces the tag's note; None keeps the existing note."""
     rows = [{"run": run, "tag": check_tag(tag), "note": sanitize_text(note or ""), "time": time.time()} for run in runs]
     with store.writing() as connection:
-        connection.execute(upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
+        connection.execute(build_upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
 
 
-def remove(store: Store, runs: Collection[str], tag: str) -> int:
+def remove_tag(store: Store, runs: Collection[str], tag: str) -> int:
     """Remove a tag from runs and return how many runs had it."""
     tags = schema.tags.c
     with store.writing() as connection:

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.analysis.phase.cells import PhaseAxis
 from fedsim.core import ScenarioError
-from fedsim.scenario import Scenario, as_plain, override, plain_text
+from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
 from fedsim.scenario.messages import did_you_mean, format_value
 
 AXIS_SECTIONS = (
@@ -20,11 +20,11 @@ AXIS_SECTIONS = (
     "rounds", "server", "personal",
 )  # fmt: skip
 """The scenario sections that an axis may vary. They describe the setting in which strategies are compared."""
-LOG_SPAN = 10
+MIN_RATIO_FOR_LOG_SCALE = 10
 """A range whose ends differ by at least this factor is spaced logarithmically."""
 MAX_VALUES = 100
 """The maximum number of values on an axis."""
-EXAMPLE = "participation.probabilities.mean=0.05..0.9"
+EXAMPLE_AXIS = "participation.probabilities.mean=0.05..0.9"
 
 
 def parse_grid(text: str) -> tuple[int, int]:
@@ -52,10 +52,12 @@ def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
     """
     key, equals, values_text = (part.strip() for part in text.partition("="))
     if not equals or not key or not values_text:
-        raise ScenarioError(f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE}; got {format_value(text)}")
+        raise ScenarioError(
+            f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE_AXIS}; got {format_value(text)}"
+        )
     if ".." in values_text:
         return _parse_range(option, key, values_text, count)
-    values = plain_text(f"[{values_text}]")
+    values = parse_yaml_text(f"[{values_text}]")
     if not isinstance(values, list):
         raise ScenarioError(f"{option} {text}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
     return _build_axis(option, key, values)
@@ -72,13 +74,13 @@ def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> Phase
         return parse_axis(option, f"{key}={values}", count)
     if not isinstance(values, Iterable):
         raise ScenarioError(f"{option} {key}: give a list or a range of values, got {format_value(values)}")
-    return _build_axis(option, key, [as_plain(value, key) for value in values])
+    return _build_axis(option, key, [convert_to_yaml_value(value, key) for value in values])
 
 
 def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     """Return an axis of `count` values in a range, rounded to three significant digits."""
     match = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
-    ends = [plain_text(part) for part in match.groups()[:2]] if match else []
+    ends = [parse_yaml_text(part) for part in match.groups()[:2]] if match else []
     numbers = [end for end in ends if isinstance(end, int | float) and not isinstance(end, bool) and isfinite(end)]
     if match is None or len(numbers) < 2:
         forms = "a..b, a..b:log or a..b:linear"
@@ -92,23 +94,23 @@ def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     if match[3] == "log" and not positive:
         raise ScenarioError(f"{option} {key}: a logarithmic range needs ends above 0, got {text}")
     is_logarithmic = match[3] == "log" or (
-        match[3] is None and positive and max(first, last) >= LOG_SPAN * min(first, last)
+        match[3] is None and positive and max(first, last) >= MIN_RATIO_FOR_LOG_SCALE * min(first, last)
     )
     values = (np.geomspace if is_logarithmic else np.linspace)(first, last, count).tolist()
     fractional = [float(f"{value:.3g}") for value in values[:-1]] + [float(last)]  # The last value is not rounded.
     if isinstance(first, int) and isinstance(last, int):
         # Nearby values may round to the same integer, so remove duplicates.
         integer_axis = _build_axis(option, key, list(dict.fromkeys(round(value) for value in values)), is_logarithmic)
-        return replace(integer_axis, finer=tuple(dict.fromkeys(fractional)))
+        return replace(integer_axis, unrounded_values=tuple(dict.fromkeys(fractional)))
     return _build_axis(option, key, fractional, is_logarithmic)
 
 
-def refine_axis(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
+def allow_fractional_values(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
     """Return a phase map's axis with unrounded values if its range was written with integers but allows fractions."""
-    between = next((value for value in axis.finer if not value.is_integer()), None)
+    between = next((value for value in axis.unrounded_values if not value.is_integer()), None)
     if between is None or not accepts_value(scenario, axis.key, between):
         return axis
-    return PhaseAxis(axis.key, axis.finer, axis.ratio)
+    return PhaseAxis(axis.key, axis.unrounded_values, axis.is_logarithmic)
 
 
 def accepts_value(scenario: Scenario, key: str, value: float) -> bool:

@@ -12,33 +12,41 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.outcome import GOOD, RunResult
+from fedsim.analysis.outcome import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import HashedInput, describe_input_changes, place_of, require_unchanged
-from fedsim.core.config.plain import plain_value
+from fedsim.core.config.inputs import HashedInput, describe_input_changes, require_unchanged, resolve_path
+from fedsim.core.config.plain import serialize_config_value
 from fedsim.core.formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.engine.round.suspension import Suspendable, run_to_end
-from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, FolderNote, FrozenWeights, RunFolder, wait_for_writers
-from fedsim.metrics.spool import SPOOL
+from fedsim.engine.run.folder import (
+    LOCK_FILE,
+    METADATA_ERRORS,
+    SCENARIO_FILE,
+    FrozenWeightsHash,
+    RunFolder,
+    RunMetadata,
+    wait_for_writers,
+)
+from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
-    Auto,
-    Processes,
-    Ray,
+    AutoEngine,
+    MultiprocessEngine,
+    RayEngine,
     Scenario,
-    by_content,
-    read_inputs,
-    slug,
+    hash_input_files,
+    replace_paths_with_hashes,
+    slugify,
 )
-from fedsim.scenario.corrected import corrected_results
-from fedsim.scenario.identity import known_hashes
+from fedsim.scenario.corrected import describe_numerical_fixes
+from fedsim.scenario.identity import list_compatible_hashes
 from fedsim.scenario.loading import providing_objects
 from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, used_same_objects
-from fedsim.scenario.sections import Engine, as_serial, requested_device
+from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.cluster.connection import keeping_session_open
-from fedsim.study.earlier import NOT_IN_KEY, find_earlier_study, list_stored_runs, sort_by_matching_label
-from fedsim.system.files import atomic_write, check_path, remove_temporaries, reporting_disk_errors
+from fedsim.study.earlier import UNHASHED_SECTIONS, find_earlier_study, list_stored_runs, sort_by_matching_label
+from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
@@ -48,14 +56,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-STORE = "fedsim.db"
-RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
+DATABASE_FILE = "fedsim.db"
+STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning")
 """The files and folders that a study writes next to its run folders."""
-STUDY_NOTE = ".study.json"
+STUDY_METADATA_FILE = ".study.json"
 STUDY_FORMAT = VersionedFormat("study")
-CRASHED = 1
+CRASH_EXIT_CODE = 1
 """The exit code of a run whose process died or that hit an internal error."""
-GRACE_S = 30.0
+SHUTDOWN_TIMEOUT_S = 30.0
 """How long a worker may take to save its runs after SIGTERM, before it is killed."""
 
 
@@ -71,40 +79,40 @@ class PlannedRun:
     - on the Ray cluster at `cluster_address`, unless the scenario sets the hosts or their resources.
     """
 
-    words: str
+    label: str
     scenario: Scenario
     inputs: tuple[HashedInput, ...]
-    cluster: str | None = field(init=False, default=None)
+    cluster_address: str | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         engine = self.scenario.engine
-        if isinstance(engine, Auto):
-            engine = engine.on_ray or as_serial(engine)
-        if isinstance(engine, Processes | Ray) and _takes_any_local_gpu(engine):
-            engine = as_serial(engine)
-        if isinstance(engine, Ray) and engine.address != "local" and not engine.placed:
-            object.__setattr__(self, "cluster", engine.address)
-            engine = as_serial(engine)
+        if isinstance(engine, AutoEngine):
+            engine = engine.equivalent_ray_engine or to_serial_engine(engine)
+        if isinstance(engine, MultiprocessEngine | RayEngine) and _takes_any_local_gpu(engine):
+            engine = to_serial_engine(engine)
+        if isinstance(engine, RayEngine) and engine.address != "local" and not engine.needs_specific_resources:
+            object.__setattr__(self, "cluster_address", engine.address)
+            engine = to_serial_engine(engine)
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
 
     @classmethod
     def from_scenario(cls, label: str, scenario: Scenario) -> PlannedRun:
         """Return the plan for one run of a scenario, with hashes of its input files to detect later changes."""
-        return cls(label, scenario, read_inputs(scenario))
+        return cls(label, scenario, hash_input_files(scenario))
 
 
-def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
+def _takes_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
     """Return whether a run needs a GPU of this machine and does not specify its worker processes or resources."""
-    if isinstance(engine, Ray) and (
+    if isinstance(engine, RayEngine) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
         return False
-    return engine.hosts in (None, "auto", 1) and local_device(engine) == "cuda"
+    return engine.hosts in (None, "auto", 1) and resolve_local_device(engine) == "cuda"
 
 
-def local_device(engine: Engine) -> str:
+def resolve_local_device(engine: Engine) -> str:
     """Return the device, `cpu` or `cuda`, on which an engine trains on this machine."""
-    device = requested_device(engine)
+    device = get_requested_device(engine)
     if device != "auto":
         return device
     from fedsim.clients import gpu  # This loads PyTorch, which a process that only dispatches runs does not need.
@@ -128,17 +136,17 @@ class RunJob:
     scenario: Scenario
     folder: Path
     inputs: tuple[HashedInput, ...] = ()
-    anew: bool = False
-    cluster: str | None = None
-    bound_for: Path | None = None
+    overwrite: bool = False
+    cluster_address: str | None = None
+    final_folder: Path | None = None
 
 
-Numbered = dict[int, RunJob]
+JobsByIndex = dict[int, RunJob]
 """The runs to execute, by their index in the comparison or sweep."""
-Done = Callable[[int, RunResult], None]
+ResultCallback = Callable[[int, RunResult], None]
 
 
-def summary_in(folder: Path) -> dict[str, Any]:
+def read_summary_or_empty(folder: Path) -> dict[str, Any]:
     """Return the content of a run folder's summary.json, or an empty dict if the file is missing or unreadable."""
     try:
         return read_summary(folder)
@@ -146,9 +154,9 @@ def summary_in(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def run_key(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
+def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
     """Return the short hash of a run's settings that ends its folder's name. Keys added later count only if set."""
-    settings = plain_value(scenario, later=False)
+    settings = serialize_config_value(scenario, later=False)
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
 
@@ -158,13 +166,13 @@ def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedIn
     >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
     True
     """
-    sections = {key: value for key, value in mapping.items() if key not in NOT_IN_KEY}
-    by_content(sections, inputs)
+    sections = {key: value for key, value in mapping.items() if key not in UNHASHED_SECTIONS}
+    replace_paths_with_hashes(sections, inputs)
     return sha256(json.dumps(sections, sort_keys=True).encode()).hexdigest()[:8]
 
 
 def lock_study_folder(
-    out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, first: Sequence[PlannedRun] | None = None
+    out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, initial_runs: Sequence[PlannedRun] | None = None
 ) -> AbstractContextManager[Path]:
     """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
 
@@ -172,29 +180,31 @@ def lock_study_folder(
     content, so the folder stays the same when the data changes. The folder of an earlier release is reused, too.
     If the study adds runs as it goes, `initial_runs` lists the runs that it starts with.
     """
-    keys = " ".join(run_key(planned.scenario) for planned in plan)
+    keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
     if out is None and not Path("runs", name).exists():
         candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
-        out = find_earlier_study(candidates, first or plan, grows=first is not None)
+        out = find_earlier_study(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
     return open_study_folder(out, name)
 
 
-def run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
+def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
     A run that an earlier release stored under another hash keeps its folder.
     """
     folders: list[Path] = []
     for run in plan:
-        name = f"{slug(run.words)}-{run_key(run.scenario, run.inputs)}"
+        name = f"{slugify(run.label)}-{compute_run_hash(run.scenario, run.inputs)}"
         number = 2
         path = parent / name
         while path in folders:
             path, number = parent / f"{name}-{number}", number + 1
         folders.append(path)
     missing = [index for index, path in enumerate(folders) if not path.exists()]
-    unclaimed = [run for run in list_stored_runs(parent) if run.is_old and run.folder not in folders] if missing else []
+    unclaimed = (
+        [run for run in list_stored_runs(parent) if run.has_old_format and run.folder not in folders] if missing else []
+    )
     for index in missing:
         same = (run for run in sort_by_matching_label(unclaimed, plan[index]) if run.can_be_reused(plan[index]))
         if (stored := next(same, None)) is not None:
@@ -212,8 +222,8 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     NewerFormatError : a newer fedsim wrote the folder.
     """
     frozen = None
-    with suppress(*NOTE_ERRORS):
-        frozen = FolderNote.read(folder).frozen
+    with suppress(*METADATA_ERRORS):
+        frozen = RunMetadata.read(folder).frozen
     if frozen is not None:
         _check_frozen_weights(folder, frozen, planned)
     try:
@@ -223,39 +233,44 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     status = summary.get("status")
     # A run that met its stopping condition is complete, even with fewer rounds.
     is_complete = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
-    current, *by_name = known_hashes(planned.scenario, planned.inputs)
+    current, *by_name = list_compatible_hashes(planned.scenario, planned.inputs)
     has_same_hash = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
-    if status in GOOD and is_complete and has_same_hash and used_same_objects(summary.get("run"), planned.scenario):
-        return RunResult(folder, str(status), summary, recognised=True)
+    if (
+        status in SUCCESS_STATUSES
+        and is_complete
+        and has_same_hash
+        and used_same_objects(summary.get("run"), planned.scenario)
+    ):
+        return RunResult(folder, str(status), summary, was_reused=True)
     return None
 
 
 def split_finished_runs(
     parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
-) -> tuple[dict[int, RunResult], Numbered]:
+) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
     Returns the results of the former and the jobs for the latter, both by index in `plan`. With `overwrite`, no run
     counts as finished.
     """
     finished, jobs = {}, {}
-    for index, (folder, planned) in enumerate(zip(run_folders(parent, plan), plan, strict=True)):
+    for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
         else:
-            jobs[index] = RunJob(planned.scenario, folder, planned.inputs, overwrite, planned.cluster)
+            jobs[index] = RunJob(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address)
     return finished, jobs
 
 
-def _check_frozen_weights(folder: Path, stored: FrozenWeights, planned: PlannedRun) -> None:
+def _check_frozen_weights(folder: Path, stored: FrozenWeightsHash, planned: PlannedRun) -> None:
     """Build the model of a planned run, and compare its frozen weights with those of the stored run."""
     # Imported here, because only models with frozen weights need PyTorch in this process.
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
     from fedsim.engine.run.frozen_weights import check_frozen_weights
 
     try:
         with accepting_stored_input():
-            experiment = build(planned.scenario, None, planned.inputs)
+            experiment = build_experiment(planned.scenario, None, planned.inputs)
     except FedsimError as error:  # The files may exist only on the cluster.
         log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
         return
@@ -266,20 +281,20 @@ def _check_frozen_weights(folder: Path, stored: FrozenWeights, planned: PlannedR
 def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
     """Return, for each planned run, why an earlier run with the same settings cannot be reused, or an empty string."""
     if not any(
-        run.inputs or list_unhashable_objects(run.scenario) or corrected_results(run.scenario, 1) for run in plan
+        run.inputs or list_unhashable_objects(run.scenario) or describe_numerical_fixes(run.scenario, 1) for run in plan
     ):
         return [""] * len(plan)
     stored = list_stored_runs(parent)[::-1]
 
-    def previous(planned: PlannedRun) -> FolderNote | None:
+    def previous(planned: PlannedRun) -> RunMetadata | None:
         # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
         same = (run for run in stored if run.has_label(planned))
-        return next((run.note for run in same if run.note.inputs is None or run.has_settings(planned)), None)
+        return next((run.metadata for run in same if run.metadata.inputs is None or run.has_settings(planned)), None)
 
     return [_rerun_reason(previous(run), run) for run in plan]
 
 
-def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
+def _rerun_reason(note: RunMetadata | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
     if not used_same_objects(note.run, planned.scenario):
@@ -287,7 +302,7 @@ def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
     if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
     return "; ".join(
-        [*describe_input_changes(note.inputs or (), planned.inputs), *note.corrected_results(planned.scenario)]
+        [*describe_input_changes(note.inputs or (), planned.inputs), *note.describe_later_bug_fixes(planned.scenario)]
     )
 
 
@@ -300,25 +315,31 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     ScenarioError : the path is a file, a single run's folder, or a folder with unrelated contents.
     LockedError : another process is running a study there.
     """
-    path = Path("runs") / default if out is None else check_path(place_of(out), "--out")
+    path = Path("runs") / default if out is None else check_path(resolve_path(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder; choose another path")
     if path.is_dir():
-        if (path / SCENARIO).exists():
+        if (path / SCENARIO_FILE).exists():
             raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
-        with suppress(*NOTE_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
-            STUDY_FORMAT.upgrade(json.loads((path / STUDY_NOTE).read_bytes()), path)
+        with suppress(*METADATA_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
+            STUDY_FORMAT.upgrade(json.loads((path / STUDY_METADATA_FILE).read_bytes()), path)
         # A study that is killed right at its start leaves only these.
-        others = [item for item in path.iterdir() if item.name not in (LOCK, STUDY_NOTE)]
-        if others and not any((path / name).exists() for name in RESULTS) and not any(path.glob(f"*/{SCENARIO}")):
+        others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE)]
+        if (
+            others
+            and not any((path / name).exists() for name in STUDY_OUTPUTS)
+            and not any(path.glob(f"*/{SCENARIO_FILE}"))
+        ):
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     lock = RunFolder(path)
     try:
-        wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # Workers of a killed study may still be saving.
+        wait_for_writers(
+            path.glob(f"*/{LOCK_FILE}"), SHUTDOWN_TIMEOUT_S
+        )  # Workers of a killed study may still be saving.
         clean_up_study(path)
-        atomic_write(path / STUDY_NOTE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
+        atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with keeping_session_open():
             yield path
     finally:
@@ -327,12 +348,12 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
 
 def clean_up_study(path: Path) -> None:
     """Remove the temporary files of a killed comparison or sweep, and write its buffered metrics to the database."""
-    remove_temporaries(path)
-    for spool in path.glob(f"*/{SPOOL}"):
+    remove_temporary_files(path)
+    for spool in path.glob(f"*/{SPOOL_FILE}"):
         # Imported here, so that the database libraries load only if there are events to flush.
-        from fedsim.store.sink import deliver_home
+        from fedsim.store.sink import deliver_spool_to_its_store
 
-        deliver_home(spool)
+        deliver_spool_to_its_store(spool)
 
 
 class SequentialRunner:
@@ -375,41 +396,41 @@ class SequentialRunner:
         return self._data[1]
 
     def run(
-        self, scenario: Scenario, folder: Path, *, anew: bool = False, inputs: Sequence[HashedInput] | None = None
+        self, scenario: Scenario, folder: Path, *, overwrite: bool = False, inputs: Sequence[HashedInput] | None = None
     ) -> RunResult:
         """Run a scenario in a folder. An interrupted run there is resumed, unless `overwrite` is set.
 
         A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
         the file hashes from planning time. The run fails if a file has changed since.
         """
-        return run_to_end(self.run_suspendable(scenario, folder, anew=anew, inputs=inputs))
+        return run_to_end(self.run_suspendable(scenario, folder, overwrite=overwrite, inputs=inputs))
 
     def run_job(self, job: RunJob) -> Suspendable[RunResult]:
         """Execute one run as a generator that pauses each round. An internal error is printed and fails the run."""
         try:
             return (
                 yield from self.run_suspendable(
-                    job.scenario, job.folder, anew=job.anew, inputs=job.inputs, bound_for=job.bound_for
+                    job.scenario, job.folder, overwrite=job.overwrite, inputs=job.inputs, final_folder=job.final_folder
                 )
             )
         except Exception as error:
             traceback.print_exc()
             message = f"{type(error).__name__}: {error}"
-            return RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, message)
+            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, message)
 
     def run_suspendable(
         self,
         scenario: Scenario,
         folder: Path,
         *,
-        anew: bool = False,
+        overwrite: bool = False,
         inputs: Sequence[HashedInput] | None = None,
-        bound_for: Path | None = None,
+        final_folder: Path | None = None,
     ) -> Suspendable[RunResult]:
         """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
         try:
-            hashed_inputs = read_inputs(scenario) if inputs is None else inputs
-            run = yield from self._run(scenario, folder, anew, hashed_inputs, bound_for)
+            hashed_inputs = hash_input_files(scenario) if inputs is None else inputs
+            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
                 self._close_session()  # The next run opens a new session.
@@ -437,7 +458,7 @@ class SequentialRunner:
             "ray": self._get_ray_session(scenario),
             "bound_for": final_folder,
         }
-        exists = (folder / SCENARIO).exists()
+        exists = (folder / SCENARIO_FILE).exists()
         if exists and not overwrite and _used_same_objects(folder, scenario):
             try:
                 with ExitStack() as stack:
@@ -446,21 +467,21 @@ class SequentialRunner:
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
-                    return Run.of(existing, (yield from existing.run_suspendable()))
+                    return Run.from_session(existing, (yield from existing.run_suspendable()))
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
                 pass  # There is nothing to resume, so start from round 1.
         scenario = use_shared_store(scenario, folder)
-        if folder.is_dir() and not exists and [item.name for item in folder.iterdir()] == [LOCK]:
-            (folder / LOCK).unlink()  # The run was killed right after it took the lock.
+        if folder.is_dir() and not exists and [item.name for item in folder.iterdir()] == [LOCK_FILE]:
+            (folder / LOCK_FILE).unlink()  # The run was killed right after it took the lock.
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_objects(session.run_id, scenario)
-            return Run.of(session, (yield from session.run_suspendable()))
+            return Run.from_session(session, (yield from session.run_suspendable()))
 
     def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
         engine = scenario.engine
-        if not isinstance(engine, Ray):
+        if not isinstance(engine, RayEngine):
             return None
         if self._session is None or self._session[0] != engine.address:
             from fedsim.backends.ray.session import open_ray_session
@@ -478,8 +499,8 @@ class SequentialRunner:
 def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
     try:
-        return used_same_objects(FolderNote.read(folder).run, scenario)
-    except NOTE_ERRORS:
+        return used_same_objects(RunMetadata.read(folder).run, scenario)
+    except METADATA_ERRORS:
         return False
 
 
@@ -489,11 +510,11 @@ def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
     The scenario is returned unchanged if it names a database, or if the study already has its own.
     """
     parent = folder.absolute().parent
-    if scenario.metrics.store is not None or (parent / STORE).exists():
+    if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():
         return scenario
-    while (parent / LOCK).exists():  # This folder is a study, which may be nested in another.
+    while (parent / LOCK_FILE).exists():  # This folder is a study, which may be nested in another.
         parent = parent.parent
-    return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / STORE)))
+    return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / DATABASE_FILE)))
 
 
 def estimate_max_hosts(scenarios: Sequence[Scenario]) -> int:
@@ -501,7 +522,7 @@ def estimate_max_hosts(scenarios: Sequence[Scenario]) -> int:
 
     def hosts(scenario: Scenario) -> int:
         clients = scenario.num_clients or scenario.engine.nodes or 1
-        requested = scenario.hosts_for(clients)
-        return scenario.nodes_for(clients) if requested == "auto" else requested
+        requested = scenario.count_hosts(clients)
+        return scenario.count_nodes(clients) if requested == "auto" else requested
 
     return max(map(hosts, scenarios), default=1)

@@ -17,10 +17,10 @@ from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
 from fedsim.engine.round.suspension import PendingRound, Suspendable
 from fedsim.system.signals import Stopped
 
-Step = Callable[[], PendingRound]
+ResumeRun = Callable[[], PendingRound]
 
 
-class RunGroup:
+class BatchedRuns:
     """Executes several runs round by round in one process, and trains the clients of all runs in shared batches."""
 
     def __init__(self, on_result: Callable[[int, RunResult], None]) -> None:
@@ -38,7 +38,7 @@ class RunGroup:
                 self._runs[number] = run
                 self._resume(number, run.__next__)
                 if number in self._waiting:
-                    footprints |= self._waiting[number].grid.footprint
+                    footprints |= self._waiting[number].grid.predicted_memory
             while self._waiting:
                 self._advance()
         except KeyboardInterrupt as stop:
@@ -49,7 +49,7 @@ class RunGroup:
             raise
         return sum(footprints.values())
 
-    def _resume(self, number: int, step: Step) -> None:
+    def _resume(self, number: int, step: ResumeRun) -> None:
         """Let one paused run continue until it needs its next round of local training, or until it ends."""
         self._waiting.pop(number, None)
         try:
@@ -65,7 +65,7 @@ class RunGroup:
         for number, pending in list(self._waiting.items()):  # A copy, because a failed run is removed.
             try:
                 # Runs with their own hosts are collected below.
-                tasks[number] = pending.grid.begin(pending.sent) if isinstance(pending.grid, SerialGrid) else []
+                tasks[number] = pending.grid.begin_tasks(pending.sent) if isinstance(pending.grid, SerialGrid) else []
             except Exception as error:
                 self._record_failure(number, error)
                 continue

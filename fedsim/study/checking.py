@@ -19,27 +19,34 @@ from fedsim import participation, strategies
 from fedsim.compression import EXTENSION_POINT as CODECS
 from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
-from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
-from fedsim.conformance.flower import FLOWER_LAWS, silenced_flower_log
+from fedsim.conformance import (
+    CODEC_CHECKS,
+    CORRECTION_CLAIM_CHECKS,
+    LOCAL_TRAINING_CHECKS,
+    PARTICIPATION_CHECKS,
+    RULE_CHECKS,
+    Verdict,
+)
+from fedsim.conformance.flower import FLOWER_CHECKS, silenced_flower_log
 from fedsim.conformance.play import describe_check, named_check, not_applicable
 from fedsim.conformance.work import TrainingFixture, TrainingResult
 from fedsim.core import FedsimError, Rule, ScenarioError
-from fedsim.core.client_work import OwnWork
-from fedsim.core.client_work import catalogue as works
+from fedsim.core.client_work import BuiltInTraining
+from fedsim.core.client_work import get_catalog as works
 from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
 from fedsim.plugins.client_work import EXTENSION_POINT as WORK
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.plugins.reference import PluginRef, resolve_reference
-from fedsim.scenario import Scenario, from_dict, plain_text
+from fedsim.scenario import Scenario, from_dict, parse_yaml_text
 from fedsim.scenario.messages import did_you_mean
 from fedsim.strategies import corrections
 from fedsim.strategies.plugin import EXTENSION_POINT as RULES
-from fedsim.strategies.stock import Stock
-from fedsim.study.strategies import parse
+from fedsim.strategies.stock import StockFlowerStrategy
+from fedsim.study.strategies import parse_strategies
 
-Law = Callable[[Any], Verdict]
-TINY: dict[str, Any] = {
+Check = Callable[[Any], Verdict]
+RULE_TEST_SCENARIO: dict[str, Any] = {
     "name": "check",
     "seed": 3,
     "rounds": 6,
@@ -50,15 +57,15 @@ TINY: dict[str, Any] = {
     "checkpoint": {"every": 3},
 }
 """The small scenario in which the checks run an aggregation rule on the real engine."""
-SURROUNDINGS: tuple[dict[str, Any], ...] = (
+FALLBACK_SETTINGS: tuple[dict[str, Any], ...] = (
     {},
     {"participation": {"kind": "full"}},
     {"participation": {"kind": "full"}, "client": {"local_steps": 1, "lr": 0.1}},
     {"checkpoint": None},
 )
 """Changes to `RULE_TEST_SCENARIO`, which are tried in order if an aggregation rule rejects that scenario."""
-LEARNT: dict[str, Any] = {
-    **{key: TINY[key] for key in ("name", "seed", "rounds", "participation")},
+TRAINING_TEST_SCENARIO: dict[str, Any] = {
+    **{key: RULE_TEST_SCENARIO[key] for key in ("name", "seed", "rounds", "participation")},
     "data": {"dataset": "synthetic", "clients": 6},
     "model": {"name": "linear"},
     "client": {"local_steps": 3, "batch_size": 8, "lr": 0.1},
@@ -105,52 +112,60 @@ def check(text: str, folder: str | None = None) -> CheckReport:
     ScenarioError : the name is unknown, an option is invalid, or there are no checks for this kind of component.
     """
     folder = folder or os.getcwd()
-    parsed = parse(text)
+    parsed = parse_strategies(text)
     if len(parsed) != 1:
         raise ScenarioError(f"{text}: names several components; check one at a time")
     ((name, option_texts),) = parsed
-    options = {key: plain_text(value) for key, value in option_texts.items()}
+    options = {key: parse_yaml_text(value) for key, value in option_texts.items()}
     kind, subject, checks = _resolve_component(name, options, folder)
     return CheckReport(text, kind, tuple(_run_checks(checks, subject)))
 
 
-def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
+def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Check]]:
     """Return the kind of component that a name refers to, the component itself, and its checks."""
     extension_point = _find_extension_point(name, folder)
     if isinstance(extension_point, PluginRef):
-        return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_LAWS
+        return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_CHECKS
     if extension_point is PROCESSES:
         scenario = _build_scenario(
-            {**TINY, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder
+            {**RULE_TEST_SCENARIO, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder
         )
-        return "process", scenario.participation.process, PROCESS_LAWS
+        return "process", scenario.participation.process, PARTICIPATION_CHECKS
     if extension_point is CODECS:
         uplink = {"codec": name, **options}
-        return "codec", _build_scenario({**LEARNT, "uplink": uplink}, folder).uplink, CODEC_LAWS
+        return "codec", _build_scenario({**TRAINING_TEST_SCENARIO, "uplink": uplink}, folder).uplink, CODEC_CHECKS
     if extension_point is WORK:
-        client = {**LEARNT["client"], "work": {"name": name, **options}}
-        return "local work", _build_training_fixture(_build_scenario({**LEARNT, "client": client}, folder)), WORK_LAWS
+        client = {**TRAINING_TEST_SCENARIO["client"], "work": {"name": name, **options}}
+        return (
+            "local work",
+            _build_training_fixture(_build_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)),
+            LOCAL_TRAINING_CHECKS,
+        )
     block: dict[str, Any] = {"name": name, **options}
-    if name not in strategies.catalogue() and name in corrections.catalogue():
+    if name not in strategies.get_catalog() and name in corrections.get_catalog():
         block = {"name": "fedavg", "correction": block}
     scenario = _choose_test_scenario(block, folder)
     rule = scenario.strategy
-    if isinstance(rule, Stock):
+    if isinstance(rule, StockFlowerStrategy):
         from fedsim.strategies.flower import shipped
 
-        return "Flower strategy", partial(shipped.build_strategy, rule), FLOWER_LAWS
+        return "Flower strategy", partial(shipped.build_strategy, rule), FLOWER_CHECKS
     if not isinstance(rule, Rule):
         reason = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {reason}; only strategies with exactly one server model can be checked")
-    return "rule", rule, (*LAWS, *CLAIMED, update_wrapper(partial(check_resume, scenario), check_resume))
+    return (
+        "rule",
+        rule,
+        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, update_wrapper(partial(check_resume, scenario), check_resume)),
+    )
 
 
 def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
     """Return the plugin category (strategy, codec, ...) of a name, or its reference if it is a Flower strategy."""
     known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
-    known |= dict.fromkeys((*strategies.catalogue(), *corrections.catalogue()), RULES)
+    known |= dict.fromkeys((*strategies.get_catalog(), *corrections.get_catalog()), RULES)
     known |= {entry: CODECS for entry in codecs() if entry not in known}
-    known |= {entry: WORK for entry, work in works().items() if work is not OwnWork}
+    known |= {entry: WORK for entry, work in works().items() if work is not BuiltInTraining}
     known |= {
         entry: extension_point
         for extension_point in (PROCESSES, WORK, CODECS, RULES)
@@ -188,7 +203,7 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
         raise ScenarioError(
             f"{plugin_ref.location}: {plugin_ref.name} is an instance, but the checks need a class; name the class"
         )
-    from fedsim.strategies.flower.shipped import ALONE
+    from fedsim.strategies.flower.shipped import DEFAULT_OPTIONS
 
     names = inspect.signature(plugin_ref.target).parameters
     takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in names.values())
@@ -197,7 +212,7 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
     ]
     if problems and not takes_any_keyword:
         raise ScenarioError("\n".join(problems))
-    arguments = {**{key: value for key, value in ALONE.items() if key in names}, **options}
+    arguments = {**{key: value for key, value in DEFAULT_OPTIONS.items() if key in names}, **options}
     factory = partial(plugin_ref.target, **arguments)
     try:
         with silenced_flower_log():
@@ -220,9 +235,9 @@ def _build_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
 
 def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
     errors: list[ScenarioError] = []
-    for settings in SURROUNDINGS:
+    for settings in FALLBACK_SETTINGS:
         try:
-            return _build_scenario({**TINY, **settings, "strategy": dict(block)}, folder)
+            return _build_scenario({**RULE_TEST_SCENARIO, **settings, "strategy": dict(block)}, folder)
         except ScenarioError as error:
             errors.append(error)
     # The scenario with the fewest problems shows the ones that the rule itself causes.
@@ -232,16 +247,18 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
 def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     """Return the test fixture for a scenario's custom local training."""
     from fedsim.clients.custom.kernel import CustomWorkInputs
-    from fedsim.clients.custom.states import decode, encode
-    from fedsim.clients.custom.work import ClassWork
+    from fedsim.clients.custom.states import deserialize_state, serialize_state
+    from fedsim.clients.custom.work import UserClassWorkFactory
     from fedsim.clients.training import Trainer
     from fedsim.engine.experiment.assembly import convert_data
 
-    scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
+    scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     work, data = scenario.client, convert_data(scenario, scenario.load_data())
 
     def trainer() -> Trainer:
-        return Trainer(scenario.model, work, data, scenario.seed, foreign=ClassWork(work.work, scenario.folder))
+        return Trainer(
+            scenario.model, work, data, scenario.seed, custom_work=UserClassWorkFactory(work.work, scenario.folder)
+        )
 
     def create_train_function() -> Any:
         local_trainer = trainer()
@@ -249,7 +266,7 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
 
         def train(clients: Sequence[int], round: int, states: Mapping[int, bytes]) -> dict[int, TrainingResult]:
             ids, results = np.array(clients, np.int64), {}
-            for lane in local_trainer.train_lanes(start, ids, round, foreign=CustomWorkInputs(states)):
+            for lane in local_trainer.train_lanes(start, ids, round, custom_inputs=CustomWorkInputs(states)):
                 for index, client in enumerate(lane.clients.tolist()):
                     state = None if lane.states is None else lane.states[index]
                     results[client] = TrainingResult(lane.deltas[index].copy(), state)
@@ -260,7 +277,7 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     return TrainingFixture(
         create_train_function,
         trainer().layout.size,
-        lambda state: encode(decode(state)),
+        lambda state: serialize_state(deserialize_state(state)),
         tuple(range(data.num_clients)),
     )
 
@@ -271,17 +288,17 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
     import tempfile
     from pathlib import Path
 
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
     from fedsim.study.verify import verify
 
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder) / "run"
-        execute(scenario, out=run)
+        execute_run(scenario, out=run)
         result = verify(run)
     return Verdict("engine", not result.differences, " ".join(str(result).split()))
 
 
-def _run_checks(checks: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:
+def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
     """Run conformance checks on a component, and yield the outcome of each.
 
     An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
@@ -298,14 +315,14 @@ def _run_checks(checks: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:
         except Exception as error:
             verdict = _build_failure_verdict(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
-        yield CheckOutcome(name, text, outcome, verdict.seen)
+        yield CheckOutcome(name, text, outcome, verdict.observed)
 
 
 def _build_failure_verdict(name: str, text: str, failures: set[str]) -> Verdict:
     if text in failures:
         return not_applicable(name, "the same error as above")
     failures.add(text)
-    return Verdict(name, holds=False, seen=text)
+    return Verdict(name, holds=False, observed=text)
 
 
 def _summarize_error(error: Exception) -> str:

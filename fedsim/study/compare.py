@@ -10,15 +10,15 @@ from typing import Any, SupportsIndex
 
 from fedsim.analysis.attendance import participants_differ
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
-from fedsim.analysis.comparison_files import LIBRARIES, write
+from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import HashedInput
-from fedsim.core.config.spelling import respell
+from fedsim.core.config.spelling import replace_key_aliases
 from fedsim.metrics.registry import check_rankable, check_target_range
 from fedsim.models.lora import find_lora
-from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
+from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.study.batch import (
     PlannedRun,
@@ -29,11 +29,11 @@ from fedsim.study.batch import (
     lock_study_folder,
     split_finished_runs,
 )
-from fedsim.study.search.goals import require_metric
-from fedsim.study.search.tuning import Asked, build_tuning_grid, run_grid
-from fedsim.study.seeds import seed_numbers
-from fedsim.study.strategies import explicit_keys, get_compared_entries, merge_errors, with_strategy
-from fedsim.study.workers import build_in_worker, run_all
+from fedsim.study.search.goals import check_metric_is_reported
+from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid
+from fedsim.study.seeds import resolve_seeds
+from fedsim.study.strategies import find_explicit_keys, get_compared_entries, merge_errors, replace_strategy
+from fedsim.study.workers import run_study_jobs, validate_runs_in_worker
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 RunCallback = Callable[[ComparedRun], None]
@@ -47,14 +47,14 @@ def compare(
     baseline: str | None = None,
     target: Target | None = None,
     last: int = 1,
-    also: Sequence[str] = (),
-    tune: Asked | None = None,
+    extra_metrics: Sequence[str] = (),
+    tune: TuningRequest | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
     lanes: bool = True,
     signals: StopSignals | None = None,
-    tell: RunCallback | None = None,
-    say: Callable[[str], None] | None = None,
+    on_result: RunCallback | None = None,
+    on_progress: Callable[[str], None] | None = None,
 ) -> Comparison:
     """Run the strategies under `compare:` with the same client availability, and write tables and figures.
 
@@ -86,41 +86,45 @@ def compare(
     ScenarioError : some strategies do not fit the scenario. All are reported before any run starts.
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
-    tuned_keys = [] if tune is None else [*tune.axes, *map(respell, tune.axes)]
+    tuned_keys = [] if tune is None else [*tune.axes, *map(replace_key_aliases, tune.axes)]
     compared = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = _build_scenarios(scenario, compared)
     rules = {label: run.strategy for label, run in scenarios.items()}
     baseline_label = _find_baseline(baseline, rules)
-    seed_list = seed_numbers(seeds, scenario.seed)
+    seed_list = resolve_seeds(seeds, scenario.seed)
     target_problem = (
         None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
     )
     if target_problem is not None:
         raise ScenarioError(f"--target: {target_problem}")
-    grid = None if tune is None else build_tuning_grid(tune, scenarios, explicit_keys(scenario, compared), seed_list)
+    grid = (
+        None if tune is None else build_tuning_grid(tune, scenarios, find_explicit_keys(scenario, compared), seed_list)
+    )
     if grid is not None:  # The validation split is only for tuning. The compared runs train on all data.
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
-    input_hashes = {label: read_inputs(run) for label, run in scenarios.items()}
+    input_hashes = {label: hash_input_files(run) for label, run in scenarios.items()}
     if target is not None:
-        require_metric("--target", target.metric, scenarios.values())
-    if grid is not None and grid.asked.metric is not None:
-        require_metric("--tune-metric", grid.asked.metric, (point.tried for point in grid.cells))
+        check_metric_is_reported("--target", target.metric, scenarios.values())
+    if grid is not None and grid.request.metric is not None:
+        check_metric_is_reported("--tune-metric", grid.request.metric, (point.tuning_scenario for point in grid.points))
     plan = _plan_runs(scenarios, input_hashes, seed_list)
-    grid_runs = None if grid is None else [run for _, run in grid.plan]
+    grid_runs = None if grid is None else [run for _, run in grid.planned_runs]
     all_runs = [*(run for _, run in plan), *(grid_runs or ())]
-    folder_lock = lock_study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
+    folder_lock = lock_study_folder(out, f"compare-{slugify(scenario.name)}", all_runs, initial_runs=grid_runs)
     signals = signals or get_stop_signals()
     with folder_lock as folder, SequentialRunner(signals, estimate_max_hosts(list(scenarios.values()))) as runner:
         tuning = None
         if grid is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
-            tuning, best = run_grid(grid, folder, **options, signals=signals, tell=tell, say=say)
+            tuning, best = run_grid(
+                grid, folder, **options, signals=signals, on_result=on_result, on_progress=on_progress
+            )
             scenarios |= best
             rules = {label: run.strategy for label, run in scenarios.items()}
             plan = _plan_runs(scenarios, input_hashes, seed_list)
         runs = [run for _, run in plan]
         finished, jobs = split_finished_runs(folder, runs, overwrite=overwrite)
-        if jobs and not build_in_worker(runs[: len(scenarios)], jobs, parallel, signals, LIBRARIES):
+        if jobs and not validate_runs_in_worker(runs[: len(scenarios)], jobs, parallel, signals, REPORT_LIBRARIES):
             _validate_with_data(runner, seed_list[0], scenarios, input_hashes)
         rerun_reasons = explain_reruns(folder, runs)
         results: dict[int, ComparedRun] = {}
@@ -131,20 +135,29 @@ def compare(
             label, run = plan[index]
             results[index] = ComparedRun(label, run.scenario.seed, outcome)
             while next_to_report in results:  # Report the results in the planned order.
-                if tell is not None:
-                    tell(results[next_to_report])
+                if on_result is not None:
+                    on_result(results[next_to_report])
                 next_to_report += 1
 
         for index, result in finished.items():
             record(index, result)
 
         def on_trained(index: int, outcome: RunResult) -> None:
-            record(index, replace(outcome, anew=rerun_reasons[index]))
+            record(index, replace(outcome, rerun_reason=rerun_reasons[index]))
 
-        run_all(jobs, parallel, lanes=lanes, signals=signals, done=on_trained, here=True, load=LIBRARIES, say=say)
+        run_study_jobs(
+            jobs,
+            parallel,
+            lanes=lanes,
+            signals=signals,
+            on_result=on_trained,
+            allow_in_process=True,
+            preload=REPORT_LIBRARIES,
+            on_progress=on_progress,
+        )
         entries = [results[index] for index in range(len(plan))]
         strategy_labels = [label for label, run in compared.items() if not isinstance(run, Variant)]
-        if scenario.buffered is None:  # A buffered schedule also depends on how much a strategy sends.
+        if scenario.buffered_server is None:  # A buffered schedule also depends on how much a strategy sends.
             _assert_same_schedules([entry for entry in entries if entry.label in strategy_labels])
         notes = _note_differences(
             scenarios,
@@ -162,10 +175,10 @@ def compare(
             target,
             last,
             notes,
-            tuple(also),
+            tuple(extra_metrics),
             tuning,
         )
-        write(comparison)
+        write_comparison_files(comparison)
         if scenario.figure is not None:
             write_study_figure(folder, [entry.outcome for entry in entries], scenario.figure)
     return comparison
@@ -202,8 +215,8 @@ def _find_baseline(requested: str | None, rules: Mapping[str, Any]) -> str:
     """Return the label of the baseline strategy, given its label or unique name. The default is the first strategy."""
     if requested is None or requested in rules:
         return requested or next(iter(rules))
-    if respell(requested) in rules:
-        return respell(requested)
+    if replace_key_aliases(requested) in rules:
+        return replace_key_aliases(requested)
     named = [label for label, rule in rules.items() if rule.name == requested]
     if len(named) != 1:
         choices = ", ".join(rules)
@@ -216,7 +229,7 @@ def _find_baseline(requested: str | None, rules: Mapping[str, Any]) -> str:
     return named[0]
 
 
-SHARED = {
+DIFFERENCE_NOTES = {
     "data": "different data",
     "validation": "different data",
     "model": "different initial parameters",
@@ -245,7 +258,7 @@ def _note_differences(
     shared, notes = _hash_shared_sections(scenarios[reference], input_hashes[reference]), dict[str, str]()
     for label, scenario in scenarios.items():
         hashes = _hash_shared_sections(scenario, input_hashes[label])
-        differences = [note for key, note in SHARED.items() if hashes[key] != shared[key]]
+        differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
         if any(
             participants_differ(runs[label, seed], runs[reference, seed], all_replied=all_replied) for seed in seeds
@@ -268,7 +281,7 @@ def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> 
             {key: settings.get(key)},
             [file for file in inputs if file.key[0] == key and file.key[:2] != ("task", "metrics")],
         )
-        for key in SHARED
+        for key in DIFFERENCE_NOTES
     }
 
 
@@ -276,7 +289,7 @@ def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, 
     scenarios, errors = {}, []
     for label, rule in rules.items():
         try:
-            scenarios[label] = rule.scenario if isinstance(rule, Variant) else with_strategy(scenario, rule, label)
+            scenarios[label] = rule.scenario if isinstance(rule, Variant) else replace_strategy(scenario, rule, label)
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
@@ -291,14 +304,14 @@ def _validate_with_data(
     input_hashes: Mapping[str, Sequence[HashedInput]],
 ) -> None:
     """Build each strategy's run once, so that errors that depend on the data are found before training."""
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
 
     errors = []
     first = [(label, replace(scenario, seed=seed)) for label, scenario in scenarios.items()]
     runner.load_data(first[0][1], input_hashes[first[0][0]])  # Report an error in the shared data only once.
     for label, scenario in first:
         try:
-            build(scenario, runner.load_data(scenario, input_hashes[label]), input_hashes[label])
+            build_experiment(scenario, runner.load_data(scenario, input_hashes[label]), input_hashes[label])
         except ScenarioError as error:
             errors.append((label, error))
     if errors:

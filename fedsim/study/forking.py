@@ -20,20 +20,20 @@ from multiprocessing.connection import Connection, wait
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.system.portable import count_usable_cores
 
-WORTH = 1000
+MIN_ROUNDS_FOR_WORKERS = 1000
 """A study with at least this many rounds in total gains more from worker processes than they take to start."""
-WORTH_S = 10.0
+MIN_SECONDS_FOR_WORKERS = 10.0
 """Worker processes also pay off from this many seconds of training, in studies with few but slow rounds."""
-MANY_SEEDS = 10
+MIN_SEEDS_FOR_PRESTART = 10
 """From this many seeds on, workers are started early: two strategies of fifty rounds then need worker processes."""
-PRELOAD = "fedsim.study.worker_imports"
+PRELOAD_MODULE = "fedsim.study.worker_imports"
 """The module that the fork server imports in advance, so that workers start quickly."""
 
 _servers: dict[int, ForkServer] = {}
 """The fork server by the pid of its owner: a forked copy of this process must start its own."""
 
 
-def count_worker_processes(requested: int | None, rounds: int, *, own: bool) -> int:
+def count_worker_processes(requested: int | None, rounds: int, *, trains_in_process: bool) -> int:
     """Return the number of worker processes for a study whose runs have `rounds` rounds in total.
 
     `requested` is the user's choice, if any. `trains_in_process` is False if each run starts processes of its own. Such
@@ -41,17 +41,17 @@ def count_worker_processes(requested: int | None, rounds: int, *, own: bool) -> 
     """
     if requested is not None:
         return requested
-    return count_usable_cores() if own and rounds >= WORTH else 1
+    return count_usable_cores() if trains_in_process and rounds >= MIN_ROUNDS_FOR_WORKERS else 1
 
 
-def start() -> ForkServer:
+def start_fork_server() -> ForkServer:
     """Return the fork server that creates a study's workers. Start it if necessary, without waiting for its imports."""
     server = _servers.get(os.getpid())
-    if server is None or not server.alive:
+    if server is None or not server.is_alive:
         _stop()
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
         try:  # The server and its workers inherit the signal mask.
-            server = _servers[os.getpid()] = ForkServer(PRELOAD, detached=False)
+            server = _servers[os.getpid()] = ForkServer(PRELOAD_MODULE, detached=False)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     return server
@@ -69,9 +69,9 @@ def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
 
     If the scenario is rejected, the server is ended at once, because it would keep the command's pipes open.
     """
-    early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MANY_SEEDS
-    if early and count_worker_processes(requested, WORTH, own=True) > 1:
-        start()
+    early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART
+    if early and count_worker_processes(requested, MIN_ROUNDS_FOR_WORKERS, trains_in_process=True) > 1:
+        start_fork_server()
     try:
         yield
     except BaseException:
@@ -87,7 +87,7 @@ class WorkerProcess:
     """
 
     def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:
-        self._server = start()
+        self._server = start_fork_server()
         self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run")
         self._exit_code: int | None = None
         with suppress(OSError):  # A worker that died at once is noticed when its results are read.

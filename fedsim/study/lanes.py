@@ -18,22 +18,22 @@ from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import is_deterministic
 from fedsim.strategies.gossip import Gossip
-from fedsim.study.batch import local_device
+from fedsim.study.batch import resolve_local_device
 from fedsim.study.forking import count_worker_processes
 from fedsim.system.garbage_collection import GarbageCounter
 
-MOST = 64
+MAX_RUNS_PER_GROUP = 64
 """The maximum number of runs that train together. This many are enough to fill the batches."""
 MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the group wait until these have finished."""
-PIECES = 3
+GROUPS_PER_PROCESS = 3
 """The approximate number of run groups per process. Several groups balance the load, as their durations are unknown."""
 _GARBAGE = GarbageCounter()
 """Tracks the memory that finished runs in this process may still hold."""
-Done = Callable[[int, RunResult], None]
+ResultCallback = Callable[[int, RunResult], None]
 
 
-def lane_key(scenario: Scenario) -> Hashable:
+def compute_batching_key(scenario: Scenario) -> Hashable:
     """Return a key that is equal for runs that can train in one batch, or None if the run cannot be batched.
 
     Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
@@ -43,14 +43,19 @@ def lane_key(scenario: Scenario) -> Hashable:
     if (
         scenario.engine.kind != "serial"
         or isinstance(scenario.strategy, Gossip)
-        or scenario.model.trained_by != "stack"
+        or scenario.model.training_kernel_name != "stack"
     ):
         return None
-    if work.timeout_s or work.lane == 1 or not work.ours or not StepSettings.from_config(work).heavy_ball:
+    if (
+        work.timeout_s
+        or work.lane == 1
+        or not work.uses_built_in_training
+        or not StepSettings.from_config(work).is_heavy_ball
+    ):
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
-    device, deterministic = local_device(scenario.engine), is_deterministic(scenario.engine)
+    device, deterministic = resolve_local_device(scenario.engine), is_deterministic(scenario.engine)
     if device == "cuda" and deterministic:
         return None
     settings = to_mapping(scenario)
@@ -60,23 +65,23 @@ def lane_key(scenario: Scenario) -> Hashable:
 
 
 @dataclass(frozen=True)
-class StreamAssignment:
+class RunGrouping:
     """How a study's runs are split into groups that train together, and how many processes execute the groups."""
 
     groups: tuple[tuple[int, ...], ...]
-    parallel: int
+    num_processes: int
 
     def __str__(self) -> str:
         """Return a progress message that says how the runs are batched and how many processes execute them.
 
-        >>> str(StreamAssignment(((0, 1, 2), (3, 4)), 2)), str(StreamAssignment(((0,), (1,)), 1))
+        >>> str(RunGrouping(((0, 1, 2), (3, 4)), 2)), str(RunGrouping(((0,), (1,)), 1))
         ('5 runs in batches of 3 and 2, on 2 processes', '2 runs, one after the other')
         """
         runs = sum(map(len, self.groups))
         sizes = [len(group) for group in self.groups]
-        where = f", on {self.parallel} processes" if self.parallel > 1 else ""
+        where = f", on {self.num_processes} processes" if self.num_processes > 1 else ""
         if max(sizes, default=1) == 1:
-            return f"{runs} runs, one after the other" if self.parallel == 1 else f"{runs} runs{where}"
+            return f"{runs} runs, one after the other" if self.num_processes == 1 else f"{runs} runs{where}"
         if len(sizes) == 1:
             return f"{runs} runs in one batch"
         counted = sorted(Counter(sizes).items(), reverse=True)
@@ -84,17 +89,19 @@ class StreamAssignment:
         return f"{runs} runs in batches of {size_text}{where}"
 
 
-def group_into_streams(
-    scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, most: int = MOST
-) -> StreamAssignment:
+def group_runs_for_batching(
+    scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, max_group_size: int = MAX_RUNS_PER_GROUP
+) -> RunGrouping:
     """Split runs into groups that can train together in batches, small enough that every process has work.
 
     If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
     processes, so their runs are executed one at a time.
     """
-    keys = [lane_key(scenario) if lanes else None for scenario in scenarios]
+    keys = [compute_batching_key(scenario) if lanes else None for scenario in scenarios]
     is_serial = all(scenario.engine.kind == "serial" for scenario in scenarios)
-    count = count_worker_processes(parallel, sum(scenario.rounds for scenario in scenarios), own=is_serial)
+    count = count_worker_processes(
+        parallel, sum(scenario.rounds for scenario in scenarios), trains_in_process=is_serial
+    )
     compatible: dict[Hashable, list[int]] = {}
     for index, key in enumerate(keys):
         compatible.setdefault((index,) if key is None else key, []).append(index)
@@ -103,15 +110,15 @@ def group_into_streams(
         # Keep runs with the same seed together, so that their data is loaded once.
         indices.sort(key=lambda index: (scenarios[index].seed, index))
         # These compatible runs are divided among this many processes.
-        num_processes = min(count, ceil(PIECES * count * len(indices) / len(scenarios)))
-        parts = min(len(indices), num_processes * ceil(len(indices) / (most * num_processes)))
+        num_processes = min(count, ceil(GROUPS_PER_PROCESS * count * len(indices) / len(scenarios)))
+        parts = min(len(indices), num_processes * ceil(len(indices) / (max_group_size * num_processes)))
         cuts = [round(part * len(indices) / parts) for part in range(parts + 1)]
         groups += [tuple(indices[first:last]) for first, last in pairwise(cuts)]
     groups.sort(key=lambda group: group[0])
-    return StreamAssignment(tuple(groups), max(1, min(count, len(groups))))
+    return RunGrouping(tuple(groups), max(1, min(count, len(groups))))
 
 
-def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: Done) -> None:
+def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: ResultCallback) -> None:
     """Execute several runs round by round with shared training batches, and pass each result to `on_result`.
 
     Runs start in order, as many at a time as fit in `MEMORY_BUDGET_BYTES`, and always at least one.
@@ -121,9 +128,9 @@ def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: Done) ->
     Stopped : a signal arrived. All started runs have been saved.
     """
     # Imported here, because it loads torch, which a process that only dispatches runs does not need.
-    from fedsim.study.batched_runs import RunGroup
+    from fedsim.study.batched_runs import BatchedRuns
 
     queue = deque(runs.items())
     while queue:
-        _GARBAGE.clear_above(MEMORY_BUDGET_BYTES // 4)
-        _GARBAGE.nbytes += RunGroup(on_result).run_all(queue, MEMORY_BUDGET_BYTES)
+        _GARBAGE.collect_if_above(MEMORY_BUDGET_BYTES // 4)
+        _GARBAGE.nbytes += BatchedRuns(on_result).run_all(queue, MEMORY_BUDGET_BYTES)

@@ -7,15 +7,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.plain import plain_value
-from fedsim.scenario import Scenario, plain_text
-from fedsim.study.strategies import AskedVariant, Blocks, parse, read_with_strategies, with_variants
+from fedsim.core.config.plain import serialize_config_value
+from fedsim.scenario import Scenario, parse_yaml_text
+from fedsim.study.strategies import (
+    CommandLineVariant,
+    StrategySpecs,
+    append_variants,
+    load_with_strategies,
+    parse_strategies,
+)
 
 LOCAL, FINETUNE = "local", "finetune"
 """The baselines: local training only, and FedAvg with fine-tuning before each evaluation."""
 
 
-class PersonalVariant(AskedVariant):
+class PersonalVariant(CommandLineVariant):
     """A personalization method to compare, as a dict of scenario keys. It comes from the `--personal` option."""
 
     option = "--personal"
@@ -23,10 +29,10 @@ class PersonalVariant(AskedVariant):
 
 def add_personal_variants(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
-    strategies: Blocks | None,
+    strategies: StrategySpecs | None,
     methods: str | Iterable[str],
     overrides: Sequence[str | tuple[str, Any]],
-) -> tuple[Blocks | None, list[str | tuple[str, Any]]]:
+) -> tuple[StrategySpecs | None, list[str | tuple[str, Any]]]:
     """Add personalization methods and two baselines to the strategies of a comparison.
 
     Returns the extended list and the scenario overrides, which turn on per-client evaluation if it is off.
@@ -35,10 +41,10 @@ def add_personal_variants(
     ------
     ScenarioError : the scenario or the list of methods is invalid.
     """
-    scenario = read_with_strategies(source, None, overrides)
+    scenario = load_with_strategies(source, None, overrides)
     variants = build_personal_variants(methods)
     if scenario.personal is not None:
-        configured = plain_value(scenario.personal)
+        configured = serialize_config_value(scenario.personal)
         for variant in variants:  # The scenario's options, such as `private`, still hold for its own method.
             if (variant["personal"] or {}).get("method") == configured["method"]:
                 variant["personal"] = configured | variant["personal"]
@@ -47,10 +53,10 @@ def add_personal_variants(
             overrides = [*overrides, "personal=null"]
     if scenario.evaluate.clients is None:
         overrides = [*overrides, "evaluate.clients=all"]
-    return with_variants(source, strategies, variants, overrides), [*overrides]
+    return append_variants(source, strategies, variants, overrides), [*overrides]
 
 
-def build_personal_variants(methods: str | Iterable[str]) -> list[AskedVariant]:
+def build_personal_variants(methods: str | Iterable[str]) -> list[CommandLineVariant]:
     """Return a scenario variant for each personalization method, plus the baselines `local` and `finetune`.
 
     Methods are written as `name:option=value,...`. A baseline that is listed, to set its options, is not added again.
@@ -63,16 +69,16 @@ def build_personal_variants(methods: str | Iterable[str]) -> list[AskedVariant]:
     ScenarioError : the syntax is invalid, or `finetune` has an unknown option.
     """
     try:
-        listed = parse(methods if isinstance(methods, str) else ",".join(methods))
+        listed = parse_strategies(methods if isinstance(methods, str) else ",".join(methods))
     except ScenarioError as error:
         raise ScenarioError("--personal: write method or method:option=value, as in fedper,apfl:alpha=0.5") from error
     listed += [(name, {}) for name in (LOCAL, FINETUNE) if all(name != given for given, _ in listed)]
     return [_build_variant(name, options) for name, options in listed]
 
 
-def _build_variant(name: str, options: dict[str, str]) -> AskedVariant:
+def _build_variant(name: str, options: dict[str, str]) -> CommandLineVariant:
     variant = PersonalVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
-    values = {key: plain_text(value) for key, value in options.items()}
+    values = {key: parse_yaml_text(value) for key, value in options.items()}
     if name == FINETUNE:
         if unknown := sorted(values.keys() - {"epochs"}):
             raise ScenarioError(f"--personal: {FINETUNE} has only the option epochs, got {unknown[0]}")

@@ -19,43 +19,45 @@ from sqlalchemy.exc import SQLAlchemyError
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell, UpdateErrors, find_border_cells
-from fedsim.analysis.phase.files import write
+from fedsim.analysis.phase.files import write_phase_files
 from fedsim.analysis.phase.map import BorderValidation, PhaseMap
 from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
-from fedsim.core.config.plain import plain_value
+from fedsim.core.config.plain import serialize_config_value
 from fedsim.core.contracts import Vector
-from fedsim.engine.experiment import build
-from fedsim.metrics.outputs import store_of
-from fedsim.metrics.spool import SPOOL
+from fedsim.engine.experiment import build_experiment
+from fedsim.metrics.outputs import locate_summary_store
+from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.participation.processes.full import Full
-from fedsim.scenario import OF_A_STUDY, Scenario, override, slug
-from fedsim.server.probe import build_tags
+from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
+from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver_spool
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.axes import refine_axis
-from fedsim.study.batch import PlannedRun, lock_study_folder, run_key, split_finished_runs
-from fedsim.study.strategies import Blocks, get_compared_entries, read_with_strategies, with_strategy
-from fedsim.study.workers import run_all
+from fedsim.study.axes import allow_fractional_values
+from fedsim.study.batch import PlannedRun, compute_run_hash, lock_study_folder, split_finished_runs
+from fedsim.study.strategies import StrategySpecs, get_compared_entries, load_with_strategies, replace_strategy
+from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals, get_stop_signals
 
-FAMILY = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
+DEFAULT_STRATEGIES = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
 """The strategies to compare if neither `--family` nor the scenario's `compare:` names any."""
-DRAWS = 200
-Say = Callable[[str], None]
+PROBE_DRAWS = 200
+ProgressCallback = Callable[[str], None]
 
 
-def read_family(source: Any, family: Blocks | None, overrides: Sequence[str | tuple[str, Any]]) -> Scenario:
+def load_phase_scenario(
+    source: Any, family: StrategySpecs | None, overrides: Sequence[str | tuple[str, Any]]
+) -> Scenario:
     """Load the scenario for `fedsim phase`, with the strategies to compare listed under `compare:`.
 
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     try:
-        scenario = read_with_strategies(source, family, overrides)
+        scenario = load_with_strategies(source, family, overrides)
         variants = scenario.origin.variants if scenario.origin is not None else ()
         if scenario.compare is None and not variants:
-            scenario = read_with_strategies(source, FAMILY, overrides)
+            scenario = load_with_strategies(source, DEFAULT_STRATEGIES, overrides)
     except ScenarioError as error:
         raise _rename_options(error, {"--strategies": "--family"}) from None
     if variants:
@@ -73,7 +75,7 @@ class _PhaseRunner:
     lanes: bool
     overwrite: bool
     signals: StopSignals
-    say: Say | None
+    say: ProgressCallback | None
 
     def run_all(self, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
@@ -87,7 +89,15 @@ class _PhaseRunner:
             if self.say is not None and len(results) * 10 // len(plan) > (len(results) - 1) * 10 // len(plan):
                 self.say(f"{stage}: {len(results)} of {len(plan)}")
 
-        run_all(jobs, self.parallel, lanes=self.lanes, signals=self.signals, done=record, here=True, say=self.say)
+        run_study_jobs(
+            jobs,
+            self.parallel,
+            lanes=self.lanes,
+            signals=self.signals,
+            on_result=record,
+            allow_in_process=True,
+            on_progress=self.say,
+        )
         empty = [str(result.summary["empty"]) for result in results.values() if "empty" in result.summary]
         if self.say is not None:
             for reason in dict.fromkeys(empty):
@@ -109,7 +119,7 @@ def phase(
     lanes: bool = True,
     overwrite: bool = False,
     signals: StopSignals | None = None,
-    say: Say | None = None,
+    on_progress: ProgressCallback | None = None,
 ) -> PhaseMap:
     """Find the strategy with the smallest update error in each setting of a 2-D grid.
 
@@ -136,7 +146,7 @@ def phase(
         )
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
-    x, y = refine_axis(x, scenario), refine_axis(y, scenario)
+    x, y = allow_fractional_values(x, scenario), allow_fractional_values(y, scenario)
     rules = _relabel_strategies(get_compared_entries(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
@@ -145,10 +155,10 @@ def phase(
         for (column, row), setting in settings.items()
         for seed in seeds
     ]
-    with lock_study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
-        runner = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), say)
+    with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan, initial_runs=plan) as folder:
+        runner = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
         results = runner.run_all(plan, "trajectories")
-        tags = dict(zip(rules, build_tags(list(rules.values())), strict=True))
+        tags = dict(zip(rules, build_strategy_labels(list(rules.values())), strict=True))
         cells = []
         for number, ((column, row), setting) in enumerate(settings.items()):
             cell_results = results[number * len(seeds) : (number + 1) * len(seeds)]
@@ -156,7 +166,7 @@ def phase(
             cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds))
         failed = _select_failed_runs(results)
         phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
-        write(phase_map)  # Save the map now, in case the border trials are interrupted.
+        write_phase_files(phase_map)  # Save the map now, in case the border trials are interrupted.
         pairs = _select_evenly(find_border_cells(cells), trials)
         if pairs:
             plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
@@ -164,7 +174,7 @@ def phase(
             phase_map = replace(
                 phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
             )
-            write(phase_map)
+            write_phase_files(phase_map)
     return phase_map
 
 
@@ -180,14 +190,16 @@ def _build_cell_scenarios(
 
     Raises ScenarioError with the first problem of each key.
     """
-    family = [plain_value(rule) for rule in rules]
+    family = [serialize_config_value(rule) for rule in rules]
     scenarios: dict[tuple[int, int], Scenario] = {}
     problems: dict[tuple[str, str], Problem] = {}
-    no_study_sections: dict[str, Any] = dict.fromkeys(OF_A_STUDY)
+    no_study_sections: dict[str, Any] = dict.fromkeys(STUDY_SECTIONS)
     for column, row in positions:
         axis_values = [(x.key, x.values[column]), (y.key, y.values[row])]
         try:
-            setting = override(scenario, [*axis_values, ("probe", {"every": 1, "draws": DRAWS, "family": family})])
+            setting = override(
+                scenario, [*axis_values, ("probe", {"every": 1, "draws": PROBE_DRAWS, "family": family})]
+            )
         except ScenarioError as error:
             names = {
                 f"--set {key}=": f"{option} {key}="
@@ -268,7 +280,7 @@ def _read_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str
 def _sum_probes(run: RunResult) -> Mapping[str, float]:
     """Return a run's estimates of bias and variance (its `probe_*` metrics), each summed over the rounds."""
     with suppress(OSError, SQLAlchemyError, StoreError):  # Unwritten metrics are reported as missing below.
-        deliver_spool(run.folder / SPOOL, store_of(run.folder, run.summary) or run.summary["store"])
+        deliver_spool(run.folder / SPOOL_FILE, locate_summary_store(run.folder, run.summary) or run.summary["store"])
     frame = load_run(run.folder)
     probed = frame[frame.metric.str.startswith("probe_")].groupby("metric").value.sum()
     sums = {str(name): float(total) for name, total in probed.items()}
@@ -306,7 +318,7 @@ def _run_border_trials(
         keys = []
         for seed in seeds:
             run = PlannedRun.from_scenario(f"{label_prefix}-seed{seed}", replace(scenario, seed=seed))
-            keys.append(run_key(run.scenario))
+            keys.append(compute_run_hash(run.scenario))
             plan.setdefault(keys[-1], run)
         return keys
 
@@ -314,7 +326,7 @@ def _run_border_trials(
     for cell, better, other in pairs:
         setting = settings[cell.column, cell.row]
         both = [
-            add_runs(f"{cell.x}-{cell.y}-{label}", with_strategy(setting, rules[label], label))
+            add_runs(f"{cell.x}-{cell.y}-{label}", replace_strategy(setting, rules[label], label))
             for label in (better, other)
         ]
         keys_by_pair.append((add_runs("everybody", build_full_participation_scenario(setting)), both))
@@ -336,7 +348,7 @@ def _list_trainable_names(setting: Scenario) -> frozenset[str] | None:
     """Return the names of a custom model's trainable parameters and buffers. None means all arrays."""
     if not setting.model.brought:
         return None
-    layout = build(setting).trainer.layout
+    layout = build_experiment(setting).trainer.layout
     return frozenset(layout.names + layout.buffers.names)
 
 

@@ -11,22 +11,22 @@ from pathlib import Path
 from statistics import median
 
 from fedsim.core import CapacityError
-from fedsim.core.state import flatten
-from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.capacity import HEADROOM, estimate_client_state, format_bytes
-from fedsim.engine.run.run import execute
+from fedsim.core.state import flatten_state
+from fedsim.engine.experiment import Experiment, build_experiment
+from fedsim.engine.run.capacity import MAX_USED_FRACTION, estimate_client_state, format_bytes
+from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
-from fedsim.participation.buffered.forecast import ScheduleSummary, summarize_arrivals
+from fedsim.participation.buffered.forecast import ArrivalSummary, summarize_arrivals
 from fedsim.participation.schedules.statistics import summarize_process
-from fedsim.scenario import Evaluate, Ray, Scenario, Sourced, sources
+from fedsim.scenario import EvaluationConfig, RayEngine, Scenario, ValueWithSource, get_value_sources
 from fedsim.strategies.gossip import Gossip
-from fedsim.system.portable import free_ram, free_shared
+from fedsim.system.portable import read_free_ram, read_free_shared_memory
 
 SAMPLED_ROUNDS = 1_000
 """The maximum number of rounds of the participation schedule to sample."""
-VALUE_BYTES, NUM_VALUES = 60, 27
+BYTES_PER_METRIC_VALUE, METRIC_VALUES_PER_ROUND = 60, 27
 """The approximate bytes per metric value in the database, and the number of values per round."""
 
 
@@ -37,9 +37,9 @@ class CohortSizes:
     expected: float
     smallest: int
     largest: int
-    rounds: int
-    empty: float
-    exact: bool
+    sampled_rounds: int
+    empty_probability: float
+    is_exact: bool
     """Whether `empty_probability` is exact, and not just the fraction of empty rounds in a sample."""
 
 
@@ -48,8 +48,8 @@ class ResourceRequirement:
     """The bytes of RAM, disk or Ray object store that one part of a run needs, with a note on the calculation."""
 
     name: str
-    count: int
-    place: str
+    nbytes: int
+    resource: str
     note: str
 
 
@@ -74,34 +74,34 @@ class RunEstimate:
     num_clients: int
     num_parameters: int
     cohorts: CohortSizes
-    needs: tuple[ResourceRequirement, ...]
-    free: Mapping[str, int]
-    speed: TrialTimings | None = None
+    requirements: tuple[ResourceRequirement, ...]
+    free_bytes: Mapping[str, int]
+    timings: TrialTimings | None = None
 
     @property
-    def values(self) -> dict[str, Sourced]:
+    def settings(self) -> dict[str, ValueWithSource]:
         """Every setting of the scenario by dotted key, with its source: a file, an override or the default."""
-        return sources(self.scenario)
+        return get_value_sources(self.scenario)
 
     @property
-    def evaluations(self) -> int:
+    def num_evaluations(self) -> int:
         """The number of evaluations: at round 0, every `evaluate.every` rounds, and after the last round."""
         return 1 + ceil(self.scenario.rounds / self.scenario.evaluate.every)
 
     @property
     def total_s(self) -> float | None:
         """The estimated total duration in seconds, or None if no trial rounds were run."""
-        if self.speed is None:
+        if self.timings is None:
             return None
         probes = self.scenario.rounds // self.scenario.probe.every if self.scenario.probe else 0
-        rare = self.evaluations * self.speed.evaluate_s + probes * self.speed.probe_s
-        return self.speed.startup_s + self.scenario.rounds * self.speed.round_s + rare
+        rare = self.num_evaluations * self.timings.evaluate_s + probes * self.timings.probe_s
+        return self.timings.startup_s + self.scenario.rounds * self.timings.round_s + rare
 
     def get_required_bytes(self, resource: str) -> int:
         """Return the total bytes that the run needs of one resource: `ram`, `disk` or `object store`."""
-        return sum(need.count for need in self.needs if need.place == resource)
+        return sum(need.nbytes for need in self.requirements if need.resource == resource)
 
-    def check(self) -> None:
+    def check_capacity(self) -> None:
         """Check that this machine has enough memory and disk space for the run.
 
         Raises
@@ -109,13 +109,15 @@ class RunEstimate:
         CapacityError : a resource is too small. The message names the resource and its largest use.
         """
         lines = []
-        for resource, free in self.free.items():
-            if self.get_required_bytes(resource) > HEADROOM * free:
-                largest = max((need for need in self.needs if need.place == resource), key=lambda need: need.count)
+        for resource, free in self.free_bytes.items():
+            if self.get_required_bytes(resource) > MAX_USED_FRACTION * free:
+                largest = max(
+                    (need for need in self.requirements if need.resource == resource), key=lambda need: need.nbytes
+                )
                 lines.append(
                     f"{resource}: {format_bytes(self.get_required_bytes(resource))} needed, {format_bytes(free)} free; "
                     "the largest use is "
-                    f"{largest.name}: {format_bytes(largest.count)} ({largest.note})"
+                    f"{largest.name}: {format_bytes(largest.nbytes)} ({largest.note})"
                 )
         if lines:
             advice = "try fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}`"
@@ -131,63 +133,67 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     ------
     ScenarioError : the scenario is invalid, as it would be for a real run.
     """
-    experiment = build(scenario)
-    free = {"ram": free_ram(), "disk": shutil.disk_usage(Path.cwd()).free}
-    if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
+    experiment = build_experiment(scenario)
+    free = {"ram": read_free_ram(), "disk": shutil.disk_usage(Path.cwd()).free}
+    if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
         # Ray's object store takes 30% of RAM, limited by the available shared memory.
-        free["object store"] = min(free_shared(), int(0.3 * free["ram"]))
+        free["object store"] = min(read_free_shared_memory(), int(0.3 * free["ram"]))
     cohorts = estimate_cohort_sizes(experiment)
     estimate = RunEstimate(
         scenario=scenario,
         num_clients=experiment.population.num_clients,
         num_parameters=experiment.trainer.layout.size,
         cohorts=cohorts,
-        needs=tuple(list_requirements(experiment, cohorts)),
-        free=free,
+        requirements=tuple(list_requirements(experiment, cohorts)),
+        free_bytes=free,
     )
-    fits = all(estimate.get_required_bytes(resource) <= HEADROOM * available for resource, available in free.items())
-    return replace(estimate, speed=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else estimate
+    fits = all(
+        estimate.get_required_bytes(resource) <= MAX_USED_FRACTION * available for resource, available in free.items()
+    )
+    return replace(estimate, timings=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else estimate
 
 
 def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
     """Estimate how many clients take part per round, ignoring clients that miss a deadline or crash."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
-    if experiment.scenario.buffered is not None:
-        sizes = _summarize_arrivals(experiment).sizes
+    if experiment.scenario.buffered_server is not None:
+        sizes = _summarize_arrivals(experiment).buffer_sizes
         return CohortSizes(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
     summary = summarize_process(experiment.process, rounds)
     p = summary.probabilities
     return CohortSizes(
-        expected=float(summary.sizes.mean() if p is None else p.sum()),
-        smallest=int(summary.sizes.min()),
-        largest=int(summary.sizes.max()),
-        rounds=rounds,
-        empty=float((summary.sizes == 0).mean()) if summary.empty_probability is None else summary.empty_probability,
-        exact=summary.empty_probability is not None,
+        expected=float(summary.cohort_sizes.mean() if p is None else p.sum()),
+        smallest=int(summary.cohort_sizes.min()),
+        largest=int(summary.cohort_sizes.max()),
+        sampled_rounds=rounds,
+        empty_probability=float((summary.cohort_sizes == 0).mean())
+        if summary.empty_round_probability is None
+        else summary.empty_round_probability,
+        is_exact=summary.empty_round_probability is not None,
     )
 
 
-def _summarize_arrivals(experiment: Experiment) -> ScheduleSummary:
-    server = experiment.scenario.buffered
+def _summarize_arrivals(experiment: Experiment) -> ArrivalSummary:
+    server = experiment.scenario.buffered_server
     assert server is not None
     return summarize_arrivals(
-        experiment.arrivals, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
+        experiment.arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
     )
 
 
 def _list_async_requirements(experiment: Experiment) -> Iterator[ResourceRequirement]:
     """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
-    if experiment.scenario.buffered is None:
+    if experiment.scenario.buffered_server is None:
         return
     summary, layout = _summarize_arrivals(experiment), experiment.trainer.layout
-    sampled = f"at most, in the first {len(summary.sizes):,} steps"
-    note = f"{summary.most_versions:,} versions x {4 * layout.total:,} bytes {sampled}"
-    yield ResourceRequirement("model versions", summary.most_versions * 4 * layout.total, "ram", note)
-    if experiment.trainer.plan.lane > 1:
-        note = f"{summary.most_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
-        yield ResourceRequirement("updates in flight", summary.most_jobs * 4 * layout.size, "ram", note)
+    sampled = f"at most, in the first {len(summary.buffer_sizes):,} steps"
+    note = f"{summary.max_model_versions:,} versions x {4 * layout.total_size:,} bytes {sampled}"
+    yield ResourceRequirement("model versions", summary.max_model_versions * 4 * layout.total_size, "ram", note)
+    if experiment.trainer.kernel_choice.lane_size > 1:
+        note = f"{summary.max_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
+        yield ResourceRequirement("updates in flight", summary.max_jobs * 4 * layout.size, "ram", note)
 
 
 def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
@@ -196,7 +202,7 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
     rule, need = scenario.strategy, estimate_client_state(experiment, Path.cwd())
     if rule.rule is not None:
-        state = flatten(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
+        state = flatten_state(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
         yield ResourceRequirement(
             "server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}"
         )
@@ -209,12 +215,12 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
             "aggregated updates", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
         )
     if need is not None:
-        note = f"{need.clients:,} participating clients x {need.each:,} bytes"
-        yield ResourceRequirement("stored client state", need.total, need.tier, note)
+        note = f"{need.num_clients:,} participating clients x {need.bytes_per_client:,} bytes"
+        yield ResourceRequirement("stored client state", need.total_bytes, need.tier, note)
     in_flight = list(_list_async_requirements(experiment))
     yield from in_flight
-    if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
-        hosts = scenario.hosts_for(population.num_clients)
+    if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
+        hosts = scenario.count_hosts(population.num_clients)
         count = hosts if isinstance(hosts, int) else nodes
         base = max(0, peak_rss_bytes() - data)
         yield ResourceRequirement(
@@ -224,11 +230,11 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
         yield ResourceRequirement(
             "parameters in transit", 2 * 4 * size, "object store", "the current and the previous round"
         )
-    stored = int(scenario.rounds * (VALUE_BYTES * NUM_VALUES + 8 * cohorts.expected))
+    stored = int(scenario.rounds * (BYTES_PER_METRIC_VALUE * METRIC_VALUES_PER_ROUND + 8 * cohorts.expected))
     yield ResourceRequirement("metrics", stored, "disk", f"{scenario.rounds:,} rounds in the database and rounds.csv")
     if scenario.checkpoint is not None:
-        state_bytes = 0 if need is None else need.total
-        each_bytes = 4 * size + state_bytes + sum(requirement.count for requirement in in_flight)
+        state_bytes = 0 if need is None else need.total_bytes
+        each_bytes = 4 * size + state_bytes + sum(requirement.nbytes for requirement in in_flight)
         # One extra, because the oldest checkpoint is deleted only after the new one is complete.
         note = f"{scenario.checkpoint.keep + 1} x {format_bytes(each_bytes)}"
         yield ResourceRequirement("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
@@ -241,7 +247,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
         scenario,
         rounds=min(rounds, scenario.rounds),
         metrics=MetricsConfig(),
-        evaluate=Evaluate(every=rounds),
+        evaluate=EvaluationConfig(every=rounds),
         checkpoint=None,
         stop=None,
         # Probe once, after the warm-up round.
@@ -249,7 +255,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
     )
     collector = _MetricCollector()
     with tempfile.TemporaryDirectory(prefix="fedsim-plan-") as folder:
-        run = execute(short, out=Path(folder) / "run", sinks=[collector], data=experiment.data)
+        run = execute_run(short, out=Path(folder) / "run", sinks=[collector], data=experiment.data)
     seconds = collector.get_values("round_s")
     steady = seconds[1:] or seconds
     record_seconds = collector.get_values("record_s")

@@ -13,13 +13,13 @@ from pathlib import Path
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 from fedsim.core.contracts import Parameters
-from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.folder import params_sha256, read_previous_run
+from fedsim.engine.experiment import Experiment, build_experiment
+from fedsim.engine.run.folder import hash_params, read_previous_run
 from fedsim.metrics.scalars_csv import SCALARS, read_scalars
 from fedsim.metrics.summary import read_summary
-from fedsim.study.verify import KnownState, VerificationResult
+from fedsim.study.verify import SavedState, VerificationResult
 
 
 def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
@@ -31,12 +31,12 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
     ------
     ScenarioError : the folder holds no run, the run's clients send vectors, or its scalars cannot be read.
     """
-    folder = place_of(path)
+    folder = resolve_path(path)
     past, summary = read_previous_run(folder), read_summary(folder)
-    if not past.scenario.client.work.restores:
+    if not past.scenario.client.work.sends_scalars:
         text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
-    if past.scenario.buffered is not None:
+    if past.scenario.buffered_server is not None:
         text = "cannot be replayed, because it used a buffered (asynchronous) server; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
     last, digest = int(summary.get("rounds") or 0), summary.get("params_sha256")
@@ -48,20 +48,22 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with accepting_stored_input(old_release=past.is_old):
-        experiment = replace(build(past.scenario, None, past.inputs), recorded=recorded)
-    replayed_digest = params_sha256(_replay_rounds(experiment, last))
+    with accepting_stored_input(old_release=past.began_in_old_format):
+        experiment = replace(build_experiment(past.scenario, None, past.inputs), recorded_scalars=recorded)
+    replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
     method = f"replayed from {len(recorded)} lines of {SCALARS}"
-    return VerificationResult(KnownState(0), KnownState(last, None, digest), ("parameters",), differences, how=method)
+    return VerificationResult(
+        SavedState(0), SavedState(last, None, digest), ("parameters",), differences, method=method
+    )
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
     """Return the global model after applying the zeroth-order updates recorded for the first `rounds` rounds."""
-    strategy = experiment.strategy(experiment.environment())
-    strategy.begin(experiment.trainer.create_initial_model())
-    grid = SerialGrid(experiment.host_plan(), experiment.data, experiment.num_nodes)
+    strategy = experiment.create_server_strategy(experiment.create_environment())
+    strategy.initialize_state(experiment.trainer.create_initial_model())
+    grid = SerialGrid(experiment.build_host_plan(), experiment.data, experiment.num_nodes)
     for round in range(1, rounds + 1):
-        strategy.step(round, grid.collect(grid.send_work(strategy.choose(round, grid))).replies)
+        strategy.step(round, grid.collect(grid.send_work(strategy.choose_participants(round, grid))).replies)
     assert strategy.state is not None, "a run has begun"
     return strategy.state.params

@@ -15,20 +15,20 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.cards.files import read_result, write
+from fedsim.analysis.cards.files import read_card_json, write_card_files
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.core import Problem, ScenarioError
-from fedsim.metrics.registry import HEADLINES
-from fedsim.scenario import Scenario, Variant, load, override, quick_form
-from fedsim.scenario.card import Card, Published
-from fedsim.scenario.check import INVALID, ValidationContext, read
+from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
+from fedsim.scenario.card import Card, PublishedResult
+from fedsim.scenario.check import INVALID, ValidationContext, validate_node
 from fedsim.scenario.claim import Claim
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
 from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node, find_node, to_plain_value
 from fedsim.study.compare import compare
-from fedsim.study.seeds import seed_numbers
+from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategies import get_compared_entries
 from fedsim.system.portable import count_usable_cores
 from fedsim.system.signals import StopSignals
@@ -65,7 +65,7 @@ def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = Fal
     try:
         return _load_and_check(path, overrides, quick)
     except ScenarioError as error:
-        card = read_about(path)[0]
+        card = read_card_section(path)[0]
         if card is None or card.files is None:
             raise
         hint = f"; this card needs data files that you provide: {' '.join(card.files.split())}"
@@ -80,7 +80,7 @@ def _load_and_check(path: Path, overrides: Overrides, quick: bool) -> Scenario:
     if full.card is None:
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
-    short = override(quick_form(full), overrides) if overrides else quick_form(full)
+    short = override(apply_quick_overrides(full), overrides) if overrides else apply_quick_overrides(full)
     is_shortened = any(_format_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
     problems = dict.fromkeys([*_check_claims(full, is_shortened), *_check_claims(short, is_shortened=True)])
     if problems:
@@ -88,14 +88,18 @@ def _load_and_check(path: Path, overrides: Overrides, quick: bool) -> Scenario:
     return short if quick else full
 
 
-def read_about(path: Path) -> tuple[Card | None, str]:
+def read_card_section(path: Path) -> tuple[Card | None, str]:
     """Return the `card:` section of a paper reproduction's file (None if it is invalid), and the dataset's name.
 
     Nothing else is read, so the data need not be available.
     """
     tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
     node, data = find_node(tree, ("card",)), find_node(tree, ("data", "dataset"))
-    card = read(node, Card, ("card",), node.place, ValidationContext()) if isinstance(node, MappingNode) else INVALID
+    card = (
+        validate_node(node, Card, ("card",), node.location, ValidationContext())
+        if isinstance(node, MappingNode)
+        else INVALID
+    )
     return (card if isinstance(card, Card) else None), str(to_plain_value(data)) if data is not None else ""
 
 
@@ -108,12 +112,14 @@ def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
 
     def locate(key: str, message: str) -> Problem:
         assert scenario.origin is not None, "a card is read from a file"
-        location = find_nearest_node(scenario.origin.tree, tuple(key.split("."))).place
+        location = find_nearest_node(scenario.origin.tree, tuple(key.split("."))).location
         return Problem(location.file, location.line, location.column, key, message)
 
-    references: list[tuple[str, str, object, Claim | Published | None]] = [("card", "baseline", card.baseline, None)]
+    references: list[tuple[str, str, object, Claim | PublishedResult | None]] = [
+        ("card", "baseline", card.baseline, None)
+    ]
     for k, claim in enumerate(card.claims):
-        references += [(f"card.claims.{k}", key, getattr(claim, key), claim) for key in ("of", claim.side)]
+        references += [(f"card.claims.{k}", key, getattr(claim, key), claim) for key in ("of", claim.comparison_kind)]
     references += [(f"card.published.{k}", "of", number.of, number) for k, number in enumerate(card.published)]
     for section, key, label, claimed in references:
         if not isinstance(label, str):
@@ -135,7 +141,7 @@ def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
 def _is_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
     """Return False if `metric` comes from evaluating the model and the scenario does not evaluate in `round`."""
     is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
-    needs_evaluation = metric in HEADLINES or metric.startswith("test_") or is_per_client
+    needs_evaluation = metric in MAIN_METRICS or metric.startswith("test_") or is_per_client
     extra_rounds = dict(scenario.stop.worse_than or ()) if scenario.stop is not None else {}
     return not needs_evaluation or round % scenario.evaluate.every == 0 or round in extra_rounds
 
@@ -155,8 +161,8 @@ def reproduce(
     overwrite: bool = False,
     parallel: int | None = None,
     signals: StopSignals | None = None,
-    tell: Callable[[ComparedRun], None] | None = None,
-    say: Callable[[str], None] | None = None,
+    on_result: Callable[[ComparedRun], None] | None = None,
+    on_progress: Callable[[str], None] | None = None,
 ) -> CardResult:
     """Run a paper's experiment from its card file, test the paper's claims, and write the verdicts, plots and report.
 
@@ -179,7 +185,7 @@ def reproduce(
     scenario = read_card(name_or_path, overrides, quick=quick)
     card, name = _get_card(scenario), find_card(name_or_path).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
-    seed_list = seed_numbers(card.seeds if seeds is None else seeds, scenario.seed)
+    seed_list = resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed)
     earlier_hours, began = _read_hours_spent(folder), monotonic()
     comparison = compare(
         scenario,
@@ -188,16 +194,16 @@ def reproduce(
         baseline=card.baseline,
         target=None if card.target is None else Target(card.target.metric, card.target.value),
         last=card.last,
-        also=card.metrics,
+        extra_metrics=card.metrics,
         overwrite=overwrite,
         parallel=parallel,
         signals=signals,
-        tell=tell,
-        say=say,
+        on_result=on_result,
+        on_progress=on_progress,
     )
-    training_s = monotonic() - began if any(not entry.outcome.recognised for entry in comparison.entries) else 0.0
+    training_s = monotonic() - began if any(not entry.outcome.was_reused for entry in comparison.entries) else 0.0
     # Include the time of earlier calls if their runs were reused.
-    reused_hours = earlier_hours if any(entry.outcome.recognised for entry in comparison.entries) else 0.0
+    reused_hours = earlier_hours if any(entry.outcome.was_reused for entry in comparison.entries) else 0.0
     changed = [
         *map(_format_override, overrides),
         *([] if seeds is None else [f"seeds {', '.join(map(str, seed_list))}"]),
@@ -205,14 +211,14 @@ def reproduce(
     result = CardResult(
         name=name,
         card=card,
-        found=comparison,
+        comparison=comparison,
         quick=quick,
-        changed=tuple(changed),
-        data=data_hashes(scenario, comparison),
+        overrides=tuple(changed),
+        data_hashes=hash_data_by_seed(scenario, comparison),
         hours=reused_hours + training_s / 3600,
         cores=min(parallel or 10**6, count_usable_cores()),
     )
-    write(result)
+    write_card_files(result)
     return result
 
 
@@ -223,11 +229,11 @@ def _format_override(option: str | tuple[str, Any]) -> str:
 def _read_hours_spent(folder: Path) -> float:
     """Return the running time in hours that an earlier `fedsim reproduce` recorded in `folder`, or 0."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        return float(read_result(folder)["hours"]["spent"])
+        return float(read_card_json(folder)["hours"]["spent"])
     return 0.0
 
 
-def data_hashes(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
+def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
     """Return the SHA-256 of the dataset for each seed. A variant with its own data has the key "LABEL SEED"."""
     with_own_data = {
         label: entry.scenario

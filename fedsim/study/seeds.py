@@ -12,10 +12,10 @@ MAX_SEEDS = 100_000
 """The maximum number of seeds in one comparison."""
 
 
-def seed_numbers(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> tuple[int, ...]:
+def resolve_seeds(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> tuple[int, ...]:
     """Return a study's seeds, given either a list or the number of consecutive seeds starting at `first`.
 
-    >>> seed_numbers(3, 7), seed_numbers([1, 4], 7)
+    >>> resolve_seeds(3, 7), resolve_seeds([1, 4], 7)
     ((7, 8, 9), (1, 4))
     """
     try:

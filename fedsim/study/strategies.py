@@ -13,38 +13,48 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError
-from fedsim.core.config.plain import format_short_value, plain_value
-from fedsim.scenario import OF_A_STUDY, Scenario, Variant, as_plain, from_dict, load, override, plain_text, to_mapping
+from fedsim.core.config.plain import format_short_value, serialize_config_value
+from fedsim.scenario import (
+    STUDY_SECTIONS,
+    Scenario,
+    Variant,
+    convert_to_yaml_value,
+    from_dict,
+    load,
+    override,
+    parse_yaml_text,
+    to_mapping,
+)
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.tree import to_plain_value
 from fedsim.scenario.types import get_config_keys
-from fedsim.strategies import catalogue
+from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
-from fedsim.strategies.stock import Stock
+from fedsim.strategies.stock import StockFlowerStrategy
 
-Block = str | Mapping[str, Any] | Rule
-Blocks = Block | Iterable[Block]
+StrategySpec = str | Mapping[str, Any] | Rule
+StrategySpecs = StrategySpec | Iterable[StrategySpec]
 
 
-def parse(text: str) -> list[tuple[str, dict[str, str]]]:
+def parse_strategies(text: str) -> list[tuple[str, dict[str, str]]]:
     """Parse `--strategies` into (name, options) pairs. The values remain YAML text.
 
-    >>> parse("fedavg,fedstale:beta=0.3:server_lr=0.5,mifa:server_optimizer={kind: adam, tau: 0.1}")[1:]
+    >>> parse_strategies("fedavg,fedstale:beta=0.3:server_lr=0.5,mifa:server_optimizer={kind: adam, tau: 0.1}")[1:]
     [('fedstale', {'beta': '0.3', 'server_lr': '0.5'}), ('mifa', {'server_optimizer': '{kind: adam, tau: 0.1}'})]
 
     A plugin reference contains a colon:
 
-    >>> parse("./rule.py:Fading:fade=0.05")
+    >>> parse_strategies("./rule.py:Fading:fade=0.05")
     [('./rule.py:Fading', {'fade': '0.05'})]
 
     An item without a name is another option of the preceding strategy:
 
-    >>> parse("fedstale:beta=0.3,server_lr=0.5")
+    >>> parse_strategies("fedstale:beta=0.3,server_lr=0.5")
     [('fedstale', {'beta': '0.3', 'server_lr': '0.5'})]
 
     A bare number repeats the preceding strategy with another value for its last option:
 
-    >>> parse("fedstale:beta=0,0.5,1")
+    >>> parse_strategies("fedstale:beta=0,0.5,1")
     [('fedstale', {'beta': '0'}), ('fedstale', {'beta': '0.5'}), ('fedstale', {'beta': '1'})]
 
     Raises ScenarioError if the syntax is invalid.
@@ -56,7 +66,7 @@ def parse(text: str) -> list[tuple[str, dict[str, str]]]:
             parsed.append((name, before | {[*before][-1]: item}))
             continue
         name, *options = _split_outside_brackets(item, ":")
-        if options and "=" not in options[0] and "=" not in name and name not in catalogue():  # ./file.py:Name
+        if options and "=" not in options[0] and "=" not in name and name not in get_catalog():  # ./file.py:Name
             name, *options = f"{name}:{options[0]}", *options[1:]
         if "=" in name and parsed and not options:
             options, name = [name], parsed[-1][0]
@@ -76,7 +86,7 @@ def parse(text: str) -> list[tuple[str, dict[str, str]]]:
 
 
 def _is_number(text: str) -> bool:
-    return isinstance(plain_text(text), int | float) and text[:1] in "+-.0123456789"
+    return isinstance(parse_yaml_text(text), int | float) and text[:1] in "+-.0123456789"
 
 
 def _split_outside_brackets(text: str, separator: str) -> list[str]:
@@ -91,55 +101,59 @@ def _split_outside_brackets(text: str, separator: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
-def _as_list(strategies: Blocks) -> list[Any]:
+def _as_list(strategies: StrategySpecs) -> list[Any]:
     is_single = isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable)
-    return [strategies] if is_single else list(cast(Iterable[Block], strategies))
+    return [strategies] if is_single else list(cast(Iterable[StrategySpec], strategies))
 
 
-def as_override(strategies: Blocks) -> str:
+def format_compare_override(strategies: StrategySpecs) -> str:
     """Convert a list of strategies to the scenario override `compare=[...]`, so that the scenario validates them.
 
-    >>> as_override("fedavg,fedstale:beta=0.3")
+    >>> format_compare_override("fedavg,fedstale:beta=0.3")
     'compare=[{"name": fedavg}, {"name": fedstale, "beta": 0.3}]'
-    >>> as_override(["mifa", {"name": "fedstale", "beta": 0.3}])
+    >>> format_compare_override(["mifa", {"name": "fedstale", "beta": 0.3}])
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
     for strategy in _as_list(strategies):
         if isinstance(strategy, str):
-            for name, options in parse(strategy):
+            for name, options in parse_strategies(strategy):
                 _reject_unknown(name, options)
                 # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
                 quoted = json.dumps(name, ensure_ascii=False) if ":" in name else name
                 blocks.append(f'{{"name": {quoted}{inner}}}')
         else:
-            blocks.append(json.dumps(as_plain(strategy, "compare"), ensure_ascii=False))
+            blocks.append(json.dumps(convert_to_yaml_value(strategy, "compare"), ensure_ascii=False))
     return f"compare=[{', '.join(blocks)}]"
 
 
 def _reject_unknown(name: str, options: Iterable[str]) -> None:
     """Raise ScenarioError for an unknown strategy whose options are scenario keys, which would look like a variant."""
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
-    if has_scenario_keys and name not in catalogue() and not EXTENSION_POINT.is_plugin_name(name):
-        hint = f"; {stock}" if (stock := Stock.suggest_usage(name)) else did_you_mean(name, catalogue())
+    if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):
+        hint = f"; {stock}" if (stock := StockFlowerStrategy.suggest_usage(name)) else did_you_mean(name, get_catalog())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
-def _build_compare_override(strategies: Blocks) -> str | tuple[str, Any]:
+def _build_compare_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
     """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
     blocks = _as_list(strategies)
     try:
-        return as_override(blocks)
+        return format_compare_override(blocks)
     except TypeError:
         entries: list[Any] = []
         for strategy in blocks:
-            entries += plain_text(as_override(strategy).partition("=")[2]) if isinstance(strategy, str) else [strategy]
+            entries += (
+                parse_yaml_text(format_compare_override(strategy).partition("=")[2])
+                if isinstance(strategy, str)
+                else [strategy]
+            )
         return "compare", entries
 
 
-def attribute_problems(
-    error: ScenarioError, number: int, compare_override: str | tuple[str, Any], strategies: Blocks
+def assign_problems_to_options(
+    error: ScenarioError, number: int, compare_override: str | tuple[str, Any], strategies: StrategySpecs
 ) -> ScenarioError:
     """Rewrite a scenario error so that its problems name the `--strategies` or `--variant` option that caused them.
 
@@ -149,10 +163,12 @@ def attribute_problems(
     if not error.problems:
         return error
     listed = (
-        plain_text(compare_override.partition("=")[2]) if isinstance(compare_override, str) else compare_override[1]
+        parse_yaml_text(compare_override.partition("=")[2])
+        if isinstance(compare_override, str)
+        else compare_override[1]
     ) or ()
     option_names = (
-        [f"{entry.option} {entry['name']}" for entry in strategies if isinstance(entry, AskedVariant)]
+        [f"{entry.option} {entry['name']}" for entry in strategies if isinstance(entry, CommandLineVariant)]
         if isinstance(strategies, list)
         else []
     )
@@ -169,13 +185,13 @@ def attribute_problems(
     return ScenarioError([relocate(problem) for problem in error.problems])
 
 
-class AskedVariant(dict[str, Any]):
+class CommandLineVariant(dict[str, Any]):
     """A set of scenario changes to compare, as a dict of dotted keys. It comes from the `--variant` option."""
 
     option = "--variant"
 
 
-def parse_variant(text: str) -> AskedVariant:
+def parse_variant(text: str) -> CommandLineVariant:
     """Parse `--variant NAME:key=value,...`, with dotted keys and YAML values.
 
     >>> parse_variant("all, x10:strategy={name: fedavg},client.lr=0.05,client.local_steps=2")
@@ -184,16 +200,16 @@ def parse_variant(text: str) -> AskedVariant:
     Raises ScenarioError if the syntax is invalid.
     """
     name, colon, rest = text.partition(":")
-    variant = AskedVariant(name=name.strip())
+    variant = CommandLineVariant(name=name.strip())
     for option in _split_outside_brackets(rest, ",") if colon else []:
         key, equals, value = option.partition("=")
         if not equals or not key.strip() or not value.strip():
             raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., got {option!r}")
-        variant[key.strip()] = plain_text(value)
+        variant[key.strip()] = parse_yaml_text(value)
     if not variant["name"] or len(variant) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
     known = get_config_keys(Scenario)
-    if variant["name"] not in catalogue() and not EXTENSION_POINT.is_plugin_name(variant["name"]):
+    if variant["name"] not in get_catalog() and not EXTENSION_POINT.is_plugin_name(variant["name"]):
         sections = [key.partition(".")[0] for key in variant if key != "name"]
         # Without this check, the entry would be reported as a strategy with a misspelled name.
         if not any(section in known or did_you_mean(section, known) for section in sections):
@@ -201,27 +217,27 @@ def parse_variant(text: str) -> AskedVariant:
     return variant
 
 
-def with_variants(
+def append_variants(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
-    strategies: Blocks | None,
-    variants: Sequence[str | AskedVariant],
+    strategies: StrategySpecs | None,
+    variants: Sequence[str | CommandLineVariant],
     overrides: Sequence[str | tuple[str, Any]],
-) -> Blocks | None:
+) -> StrategySpecs | None:
     """Return the strategies to compare, followed by the `--variant` options. The default is the scenario's own."""
     if not variants:
         return strategies
     if strategies is None:
-        scenario = read_with_strategies(source, None, overrides)
+        scenario = load_with_strategies(source, None, overrides)
         listed = scenario.origin.tree.entries.get("compare") if scenario.origin is not None else None
-        entries = to_plain_value(listed.node) if listed is not None else [plain_value(scenario.strategy)]
+        entries = to_plain_value(listed.node) if listed is not None else [serialize_config_value(scenario.strategy)]
     else:
         entries = _as_list(strategies)
     return [*entries, *(parse_variant(variant) if isinstance(variant, str) else variant for variant in variants)]
 
 
-def read_with_strategies(
+def load_with_strategies(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
-    strategies: Blocks | None,
+    strategies: StrategySpecs | None,
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Scenario:
     """Load a scenario, and replace its `compare:` list with `strategies` unless that is None.
@@ -237,7 +253,7 @@ def read_with_strategies(
         return from_dict(source, options) if isinstance(source, Mapping) else load(source, options)
     except ScenarioError as error:
         raise (
-            error if strategies is None else attribute_problems(error, len(options), options[-1], strategies)
+            error if strategies is None else assign_problems_to_options(error, len(options), options[-1], strategies)
         ) from None
 
 
@@ -301,7 +317,7 @@ def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict
     return by_label
 
 
-def explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+def find_explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     """Return the dotted scenario keys that each compared strategy or variant sets explicitly, by label.
 
     If the scenario has no `compare:`, its own strategy counts as setting none.
@@ -311,19 +327,19 @@ def explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, t
     keys = {}
     for name, entry in entries.items():
         if isinstance(entry, Variant):
-            keys[name] = entry.says
+            keys[name] = entry.overridden_keys
         else:
             keys[name] = tuple(f"strategy.{key}" for key, _ in _list_changed_options(entry))
     return keys
 
 
-def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
+def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
     """Return a validated copy of the scenario with another strategy.
 
     Raises ScenarioError with every reason why the strategy does not fit the scenario.
     """
-    mapping = {key: value for key, value in to_mapping(scenario).items() if key not in OF_A_STUDY}
-    mapping["strategy"] = plain_value(rule)
+    mapping = {key: value for key, value in to_mapping(scenario).items() if key not in STUDY_SECTIONS}
+    mapping["strategy"] = serialize_config_value(rule)
     mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:
         return from_dict(mapping, folder=scenario.folder)

@@ -17,19 +17,19 @@ from fedsim.analysis.paired import ConfidenceInterval, t_interval
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
-from fedsim.scenario import Scenario, expand, slug
+from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.raw import Overrides
 from fedsim.study.batch import PlannedRun, explain_reruns, lock_study_folder, split_finished_runs
-from fedsim.study.search.trials import Proposed, Trials, TrialScorer, generate_trials
-from fedsim.study.strategies import read_with_strategies
-from fedsim.study.workers import run_all
+from fedsim.study.search.trials import ProposedRun, TrialGenerator, TrialScorer, generate_trials
+from fedsim.study.strategies import load_with_strategies
+from fedsim.study.workers import run_study_jobs
 from fedsim.system.files import atomic_write
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 if TYPE_CHECKING:
     import pandas as pd
 
-TABLE = "sweep.csv"
+CSV_FILE = "sweep.csv"
 
 
 @dataclass(frozen=True)
@@ -67,28 +67,28 @@ class Sweep:
 
     folder: Path
     points: tuple[GridPoint, ...]
-    judge: TrialScorer | None = None
+    scorer: TrialScorer | None = None
 
     @property
     def failed(self) -> list[GridPoint]:
         """The runs that failed. In a search, a diverged trial counts as a result and not as a failure."""
-        passed = () if self.judge is None else ("diverged",)
+        passed = () if self.scorer is None else ("diverged",)
         ended = ((point, point.outcome) for point in self.points if point.outcome is not None)
         return [point for point, outcome in ended if outcome.exit_code and outcome.status not in passed]
 
     @property
     def best(self) -> dict[str, Any] | None:
         """The hyperparameter values of a search's best trial. None for a grid, or if no trial finished."""
-        number = None if self.judge is None else self.judge.best_trial
+        number = None if self.scorer is None else self.scorer.best_trial
         values = next((point.values for point in self.points if point.values.get("trial") == number), None)
         if number is None or values is None:
             return None
         return {key: value for key, value in values.items() if key not in ("trial", "seed")}
 
     @property
-    def anew(self) -> tuple[str, ...]:
+    def rerun_reasons(self) -> tuple[str, ...]:
         """The reasons why earlier runs were repeated instead of reused, such as a changed input file."""
-        reasons = (point.outcome.anew for point in self.points if point.outcome is not None)
+        reasons = (point.outcome.rerun_reason for point in self.points if point.outcome is not None)
         return tuple(dict.fromkeys(reason for reason in reasons if reason))
 
     @property
@@ -102,16 +102,16 @@ class Sweep:
         import pandas as pd
 
         rows = pd.DataFrame([_build_row(point) for point in self.points])
-        if self.judge is not None:
-            rows.insert(1, "ended", rows["trial"].map(self.ended))
+        if self.scorer is not None:
+            rows.insert(1, "ended", rows["trial"].map(self.get_trial_status))
         return rows
 
-    def ended(self, trial: int) -> str:
+    def get_trial_status(self, trial: int) -> str:
         """Return a search trial's status: `finished`, `pruned`, `diverged`, `failed` or `not judged`.
 
         The metrics of a pruned trial are not comparable with those of finished trials.
         """
-        score = None if self.judge is None else self.judge.trials.get(trial)
+        score = None if self.scorer is None else self.scorer.trials.get(trial)
         return "not judged" if score is None else score.status
 
     def __repr__(self) -> str:
@@ -121,7 +121,7 @@ class Sweep:
     def _repr_html_(self) -> str:
         return str(self.table.to_html(index=False, float_format="{:.4g}".format))
 
-    def over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, ConfidenceInterval]]]:
+    def average_over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, ConfidenceInterval]]]:
         """Average a sweep's final metrics over the seeds, for each combination of the other swept values.
 
         Returns
@@ -152,8 +152,8 @@ def sweep(
     lanes: bool = True,
     overwrite: bool = False,
     signals: StopSignals | None = None,
-    tell: Callable[[GridPoint], None] | None = None,
-    say: Callable[[str], None] | None = None,
+    on_result: Callable[[GridPoint], None] | None = None,
+    on_progress: Callable[[str], None] | None = None,
 ) -> Sweep:
     """Run every combination of a scenario's `sweep:` values, or the trials of its search.
 
@@ -165,30 +165,30 @@ def sweep(
     ScenarioError : some combinations are invalid. All are reported before any run starts.
     Stopped : the sweep was interrupted. All runs and sweep.csv have been saved.
     """
-    scenario = read_with_strategies(source, None, overrides)
+    scenario = load_with_strategies(source, None, overrides)
     search = scenario.origin.search if scenario.origin is not None else None
-    scorer = None if search is None else TrialScorer(search.how.metric)
+    scorer = None if search is None else TrialScorer(search.options.metric)
     if search is None or scorer is None:
-        batches: Trials = _single_batch(_expand_grid(scenario, source, overrides))
+        batches: TrialGenerator = _single_batch(_expand_grid(scenario, source, overrides))
     else:
         batches = generate_trials(scenario, search, scorer)
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
-    if search is not None and search.how.trials < search.how.batch:
-        filled = replace(search, how=replace(search.how, trials=search.how.batch))
-        naming = next(generate_trials(scenario, filled, TrialScorer(search.how.metric)))
+    if search is not None and search.options.trials < search.options.batch:
+        filled = replace(search, options=replace(search.options, trials=search.options.batch))
+        naming = next(generate_trials(scenario, filled, TrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
-    with lock_study_folder(out, f"sweep-{slug(scenario.name)}", plan, first=first) as folder:
-        options = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), tell, say)
+    with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
+        options = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_result, on_progress)
         try:
             with suppress(StopIteration):
                 while True:
                     batch = batches.send(_run_batch(batch, options, points))
         finally:
             result = Sweep(folder, tuple(points), scorer)
-            atomic_write(folder / TABLE, escape_text_cells(result.table).to_csv(index=False).encode())
+            atomic_write(folder / CSV_FILE, escape_text_cells(result.table).to_csv(index=False).encode())
         if scenario.figure is not None:
             write_study_figure(
                 folder, [point.outcome for point in points if point.outcome is not None], scenario.figure
@@ -209,7 +209,7 @@ class _RunOptions:
     say: Callable[[str], None] | None
 
 
-def _run_batch(batch: Sequence[Proposed], options: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
+def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
     """Execute one batch of a sweep's runs and return their results. `points` is extended and updated as they finish."""
     plan = [PlannedRun.from_scenario(format_settings(values), scenario) for values, scenario in batch]
     start, rerun_reasons = len(points), explain_reruns(options.folder, plan)
@@ -224,22 +224,24 @@ def _run_batch(batch: Sequence[Proposed], options: _RunOptions, points: list[Gri
 
     def record(index: int, outcome: RunResult) -> None:
         point = points[start + index] = replace(
-            points[start + index], outcome=replace(outcome, anew=rerun_reasons[index])
+            points[start + index], outcome=replace(outcome, rerun_reason=rerun_reasons[index])
         )
         if options.tell is not None:
             options.tell(point)
 
-    run_all(jobs, options.parallel, lanes=options.lanes, signals=options.signals, done=record, say=options.say)
+    run_study_jobs(
+        jobs, options.parallel, lanes=options.lanes, signals=options.signals, on_result=record, on_progress=options.say
+    )
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
 
-def _single_batch(grid: list[Proposed]) -> Trials:
+def _single_batch(grid: list[ProposedRun]) -> TrialGenerator:
     yield grid
 
 
 def _expand_grid(
     base: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
-) -> list[Proposed]:
+) -> list[ProposedRun]:
     """Return the swept values and the scenario for every combination in a sweep's grid.
 
     A run's name includes its values except the seed, so that plots distinguish the settings and average over seeds.
@@ -248,7 +250,7 @@ def _expand_grid(
         raise ScenarioError("the scenario has no `sweep:`; write for instance sweep: {seed: [1, 2, 3]}")
     values = [dict(zip(base.sweep, combination, strict=True)) for combination in product(*base.sweep.values())]
     grid = []
-    for combination, scenario in zip(values, expand(source, overrides), strict=True):
+    for combination, scenario in zip(values, expand_sweep(source, overrides), strict=True):
         others = {key: value for key, value in combination.items() if key not in ("seed", "name")}
         name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name
         grid.append((combination, replace(scenario, name=name)))

@@ -17,42 +17,51 @@ import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import NewerFormatError
 from fedsim.core.state import OUTLINE
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import VerifiedCheckpoint
 from fedsim.engine.checkpoint.place import locate_checkpoints
-from fedsim.engine.experiment import build
-from fedsim.engine.run.checksums import are_checksums_current, find_damage
-from fedsim.engine.run.folder import CLIENTS, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.checksums import are_checksums_current, find_damaged_files
+from fedsim.engine.run.folder import (
+    CLIENT_MODELS_FILE,
+    METADATA_FILE,
+    PARAMS_FILE,
+    ROUNDS_FILE,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
+    RunFolder,
+    read_previous_run,
+)
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
-from fedsim.scenario import Checkpoint, Scenario
+from fedsim.scenario import CheckpointConfig, Scenario
 from fedsim.scenario.sections import is_deterministic
 from fedsim.system.files import check_path
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 _UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
-OLDER_RELEASE = "an earlier release began this run; the changelog lists changed results under Numerics"
+OLDER_RELEASE_NOTE = "an earlier release began this run; the changelog lists changed results under Numerics"
 
 
 @dataclass(frozen=True)
-class KnownState:
+class SavedState:
     """A point from which a run can be repeated or at which it can be compared: its start, a checkpoint or its end."""
 
     round: int
-    saved: VerifiedCheckpoint | None = None
+    checkpoint: VerifiedCheckpoint | None = None
     params_sha256: str | None = None
 
     def __str__(self) -> str:
         if self.round == 0:
             return "the start"
-        return f"{'the checkpoint of' if self.saved else 'the end,'} round {self.round}"
+        return f"{'the checkpoint of' if self.checkpoint else 'the end,'} round {self.round}"
 
 
 @dataclass(frozen=True)
@@ -62,12 +71,12 @@ class VerificationResult:
     `first` and `last` are None if the run's files are too damaged to repeat any round.
     """
 
-    first: KnownState | None
-    last: KnownState | None
+    first: SavedState | None
+    last: SavedState | None
     compared: tuple[str, ...]
     differences: tuple[str, ...]
     remark: str = ""
-    how: str = "trained again"
+    method: str = "trained again"
 
     def __str__(self) -> str:
         if self.first is None or self.last is None:
@@ -77,9 +86,9 @@ class VerificationResult:
             return "\n".join(["nothing was trained again, because the run's input files changed", *self.differences])
         where = f"{rounds} round{'s' if rounds > 1 else ''} from {self.first} to {self.last}"
         if self.differences:
-            lines = [f"{where} {self.how}: {len(self.differences)} differ", *self.differences]
+            lines = [f"{where} {self.method}: {len(self.differences)} differ", *self.differences]
         else:
-            lines = [f"{where} {self.how}: equal in {', '.join(self.compared)}"]
+            lines = [f"{where} {self.method}: equal in {', '.join(self.compared)}"]
         return "\n".join([*lines, self.remark] if self.remark else lines)
 
 
@@ -99,14 +108,14 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     ------
     ScenarioError : the folder holds no run, its scenario was edited, or every interval is longer than `rounds`.
     """
-    folder = check_path(place_of(path), "the run's folder")
-    if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
-        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
-    damage = find_damage(folder)
+    folder = check_path(resolve_path(path), "the run's folder")
+    if not any((folder / name).is_file() for name in (SCENARIO_FILE, METADATA_FILE, SUMMARY_FILE)):
+        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
+    damage = find_damaged_files(folder)
     try:
         result = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
-        return VerificationResult(KnownState(0), KnownState(0), (), (*damage, *str(error).splitlines()))
+        return VerificationResult(SavedState(0), SavedState(0), (), (*damage, *str(error).splitlines()))
     except FedsimError as error:
         if not damage or isinstance(error, NewerFormatError):
             raise
@@ -121,13 +130,11 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
     checkpoint_errors: list[str] = []
-    states = _find_saved_states(folder, past.scenario, past.run, past.hash, summary, checkpoint_errors)
+    states = _find_saved_states(folder, past.scenario, past.run_id, past.scenario_hash, summary, checkpoint_errors)
     first, last = _choose_interval(states, rounds, folder)
-    rows = folder / ROUNDS
+    rows = folder / ROUNDS_FILE
     if (complete_rounds := count_complete_rounds(rows)) < first.round:
-        message = (
-            f"{ROUNDS}: has only {complete_rounds} complete rounds, but verification starts after round {first.round}"
-        )
+        message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds, but verification starts after round {first.round}"
         return VerificationResult(None, None, (), (*checkpoint_errors, message))
     temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
@@ -135,27 +142,27 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
         out = temporary / "run"
         out.mkdir()
         if rows.is_file():
-            shutil.copy(rows, out / ROUNDS)  # The session truncates this file and appends to it.
+            shutil.copy(rows, out / ROUNDS_FILE)  # The session truncates this file and appends to it.
         run_folder = RunFolder(out)
-        with accepting_stored_input(old_release=past.is_old):
-            experiment = build(scenario, None, past.inputs)
-        warnings = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
+        with accepting_stored_input(old_release=past.began_in_old_format):
+            experiment = build_experiment(scenario, None, past.inputs)
+        warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
         session = RunSession(
             experiment,
             run_folder,
-            past.run,
+            past.run_id,
             signals or get_stop_signals(),
-            saved=first.saved,
-            fresh=False,
-            until=last.round,
-            hash=past.hash,
+            restored_checkpoint=first.checkpoint,
+            is_new=False,
+            stop_after_round=last.round,
+            hash=past.scenario_hash,
         )
         new_summary = session.run()
-        result = _compare_runs(first, last, new_summary, folder, out, is_old=past.is_old)
-        remarks = [f"{', '.join(past.unhashed)}: not hashed when the run began"] if past.unhashed else []
+        result = _compare_runs(first, last, new_summary, folder, out, is_old=past.began_in_old_format)
+        remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += warnings
-        if result.differences and past.is_old:
-            remarks += past.corrected or [OLDER_RELEASE]
+        if result.differences and past.began_in_old_format:
+            remarks += past.bug_fix_warnings or [OLDER_RELEASE_NOTE]
         return replace(result, differences=(*checkpoint_errors, *result.differences), remark="\n".join(remarks))
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
@@ -163,27 +170,27 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
 
 def _find_saved_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
-) -> list[KnownState]:
+) -> list[SavedState]:
     """Return the points at which a run's state is available, in order: its start, its checkpoints and its end.
 
     A checkpoint of the last round is merged with the end. An invalid checkpoint is skipped, and its error is appended
     to `checkpoint_errors`.
     """
-    states = {0: KnownState(0)}
+    states = {0: SavedState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
-        states[summary["rounds"]] = KnownState(summary["rounds"], None, summary["params_sha256"])
+        states[summary["rounds"]] = SavedState(summary["rounds"], None, summary["params_sha256"])
     for path in checkpoint.list_checkpoints(locate_checkpoints(scenario, folder, run)):
         try:
-            saved = checkpoint.check(path, run, hash)
+            saved = checkpoint.verify_checkpoint(path, run, hash)
         except NoCheckpointError as error:
             checkpoint_errors.append(str(error))
             continue
         digest = states[saved.round].params_sha256 if saved.round in states else None
-        states[saved.round] = KnownState(saved.round, saved, digest)
+        states[saved.round] = SavedState(saved.round, saved, digest)
     return [states[round] for round in sorted(states)]
 
 
-def _choose_interval(states: list[KnownState], rounds: int | None, folder: Path) -> tuple[KnownState, KnownState]:
+def _choose_interval(states: list[SavedState], rounds: int | None, folder: Path) -> tuple[SavedState, SavedState]:
     pairs = [(start, end) for index, start in enumerate(states) for end in states[index + 1 :]]
     if not pairs:
         raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
@@ -201,53 +208,58 @@ def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> 
     metrics = replace(
         scenario.metrics, store=f"sqlite:///{temporary}/fedsim.db", service=None, token_env=None, sinks=()
     )
-    return replace(scenario, metrics=metrics, checkpoint=Checkpoint(every=rounds, keep=1))
+    return replace(scenario, metrics=metrics, checkpoint=CheckpointConfig(every=rounds, keep=1))
 
 
 def _compare_runs(
-    first: KnownState, last: KnownState, summary: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
+    first: SavedState, last: SavedState, summary: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
 ) -> VerificationResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
         compared.append("parameters")
         if summary["params_sha256"] != last.params_sha256:
             differences.append(f"params_sha256: was {last.params_sha256}, is {summary['params_sha256']}")
-    if last.saved is not None:
+    if last.checkpoint is not None:
         compared.append("server and client state")
         run = summary["run"]
-        repeated = checkpoint.check(
-            out / checkpoint.FOLDER / checkpoint.folder_name(last.round), run, summary["scenario_hash"]
+        repeated = checkpoint.verify_checkpoint(
+            out / checkpoint.CHECKPOINT_FOLDER / checkpoint.format_folder_name(last.round),
+            run,
+            summary["scenario_hash"],
         )
-        differences += _diff_checkpoints(last.saved, repeated, is_old=is_old)
+        differences += _diff_checkpoints(last.checkpoint, repeated, is_old=is_old)
     if last.params_sha256 is not None:
-        differences += _diff_parameters(folder / PARAMS, out / PARAMS)
-    if last.params_sha256 is not None and (folder / CLIENTS).is_file():
+        differences += _diff_parameters(folder / PARAMS_FILE, out / PARAMS_FILE)
+    if last.params_sha256 is not None and (folder / CLIENT_MODELS_FILE).is_file():
         compared.append("the clients' models")
-        if not ((out / CLIENTS).is_file() and filecmp.cmp(folder / CLIENTS, out / CLIENTS, shallow=False)):
-            differences.append(f"{CLIENTS}: the clients' models differ")
-    lines = list(_diff_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
+        if not (
+            (out / CLIENT_MODELS_FILE).is_file()
+            and filecmp.cmp(folder / CLIENT_MODELS_FILE, out / CLIENT_MODELS_FILE, shallow=False)
+        ):
+            differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
+    lines = list(_diff_rows(folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, is_old=is_old))
     return VerificationResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
 def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, is_old: bool) -> Iterator[str]:
     """Yield a message for each client state file and each server state array that differs between two checkpoints."""
-    for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE}):
+    for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
         old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
         if old_file != new_file:
             yield f"{name} of the checkpoint: was {old_file and old_file[0]}, is {new_file and new_file[0]}"
     try:
         stored, computed = before.read_arrays(), now.read_arrays()
     except _UNREADABLE as error:
-        yield f"{checkpoint.STATE} of the checkpoint: cannot be read ({error})"
+        yield f"{checkpoint.STATE_FILE} of the checkpoint: cannot be read ({error})"
         return
     # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
     # Release 0.1 also counted bytes and time in runs without `stop`. The rows of rounds.csv hold the same numbers.
     ignored = {OUTLINE, "watch.sent_bytes", "watch.virtual_s"} if OUTLINE not in stored else {OUTLINE}
     for name in sorted({*stored, *(() if is_old else computed)} - ignored):
         if name not in stored or name not in computed:
-            yield f"{checkpoint.STATE} of the checkpoint: {name} is {'missing' if name in computed else 'not computed'}"
+            yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {'missing' if name in computed else 'not computed'}"
         elif _build_comparison_key(stored[name]) != _build_comparison_key(computed[name]):
-            yield f"{checkpoint.STATE} of the checkpoint: {name} differs"
+            yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} differs"
 
 
 def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
@@ -282,9 +294,9 @@ def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
             # Ignore arrays that the stored file lacks, because earlier releases omitted frozen parameters.
             for name in sorted(stored):
                 if name not in computed or stored[name].tobytes() != computed[name].tobytes():
-                    yield f"{PARAMS}: {name} differs"
+                    yield f"{PARAMS_FILE}: {name} differs"
     except _UNREADABLE as error:
-        yield f"{PARAMS}: cannot be read ({error})"
+        yield f"{PARAMS_FILE}: cannot be read ({error})"
 
 
 def _read_table(path: Path) -> dict[str, dict[str, str]]:

@@ -20,31 +20,37 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.core.config.inputs import HashedInput
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import list_python_objects
-from fedsim.scenario.sections import requested_device
+from fedsim.scenario.sections import get_requested_device
 from fedsim.study.batch import (
-    CRASHED,
-    GRACE_S,
-    Done,
-    Numbered,
+    CRASH_EXIT_CODE,
+    SHUTDOWN_TIMEOUT_S,
+    JobsByIndex,
     PlannedRun,
+    ResultCallback,
     RunJob,
     SequentialRunner,
     estimate_max_hosts,
-    summary_in,
+    read_summary_or_empty,
 )
 from fedsim.study.cluster.connection import disconnect
-from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, count_worker_processes, start
-from fedsim.study.lanes import group_into_streams, run_together
+from fedsim.study.forking import (
+    MIN_ROUNDS_FOR_WORKERS,
+    MIN_SECONDS_FOR_WORKERS,
+    WorkerProcess,
+    count_worker_processes,
+    start_fork_server,
+)
+from fedsim.study.lanes import group_runs_for_batching, run_together
 from fedsim.system.portable import count_usable_cores
 from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
 
-def run_jobs(
-    groups: Sequence[Numbered],
+def run_in_workers(
+    groups: Sequence[JobsByIndex],
     parallel: int,
     signals: StopSignals,
-    on_result: Done,
+    on_result: ResultCallback,
     preload: Sequence[str] = (),
     gpus: Sequence[str] = (),
 ) -> None:
@@ -83,16 +89,16 @@ def run_jobs(
             worker.stop()
 
 
-def run_all(
-    jobs: Numbered,
+def run_study_jobs(
+    jobs: JobsByIndex,
     parallel: int | None,
     *,
     lanes: bool,
     signals: StopSignals,
-    done: Done,
-    here: bool = False,
-    load: Sequence[str] = (),
-    say: Callable[[str], None] | None = None,
+    on_result: ResultCallback,
+    allow_in_process: bool = False,
+    preload: Sequence[str] = (),
+    on_progress: Callable[[str], None] | None = None,
 ) -> None:
     """Execute the runs of a comparison or sweep in this process, in worker processes or on a Ray cluster.
 
@@ -108,18 +114,20 @@ def run_all(
     preload : modules that this process imports for later use while the workers run.
     on_progress : the callback for progress messages.
     """
-    for engine in (job.scenario.engine for job in jobs.values() if requested_device(job.scenario.engine) == "cuda"):
+    for engine in (job.scenario.engine for job in jobs.values() if get_requested_device(job.scenario.engine) == "cuda"):
         from fedsim.engine.run.gpu_hosts import require_device  # This loads PyTorch.
 
         require_device(engine)  # Raise one error for the study instead of one per run.
     paths = (job.scenario.checkpoint.path for job in jobs.values() if job.scenario.checkpoint)
     for url in filter(is_url, dict.fromkeys(filter(None, paths))):
-        CheckpointURL(url).check().check_access()  # Raise one error for the study instead of one per run.
-    for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
-        from fedsim.study.cluster.dispatch import run_there  # This loads PyTorch.
+        CheckpointURL(url).check_protocol().check_access()  # Raise one error for the study instead of one per run.
+    for address in dict.fromkeys(job.cluster_address for job in jobs.values() if job.cluster_address is not None):
+        from fedsim.study.cluster.dispatch import run_on_cluster  # This loads PyTorch.
 
-        remote = {index: job for index, job in jobs.items() if job.cluster == address}
-        run_there(address, remote, parallel, lanes=lanes, signals=signals, done=done, say=say)
+        remote = {index: job for index, job in jobs.items() if job.cluster_address == address}
+        run_on_cluster(
+            address, remote, parallel, lanes=lanes, signals=signals, on_result=on_result, on_progress=on_progress
+        )
         jobs = {index: job for index, job in jobs.items() if index not in remote}
     if not jobs:
         return
@@ -130,25 +138,33 @@ def run_all(
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
-    if parallel is None and not needs_this_process and _has_expensive_rounds([*jobs.values()], runner, here=here):
+    if (
+        parallel is None
+        and not needs_this_process
+        and _has_expensive_rounds([*jobs.values()], runner, here=allow_in_process)
+    ):
         parallel = count_usable_cores()
-    grouping = group_into_streams(
+    grouping = group_runs_for_batching(
         [job.scenario for job in jobs.values()], 1 if needs_this_process else parallel, lanes=lanes
     )
     groups = [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups]
-    if say is not None and len(jobs) > 1:
-        say(str(grouping))
-    if not needs_this_process and not (here and grouping.parallel == 1):
+    if on_progress is not None and len(jobs) > 1:
+        on_progress(str(grouping))
+    if not needs_this_process and not (allow_in_process and grouping.num_processes == 1):
         del runner  # Free its data, because the workers load their own.
-        run_jobs(groups, grouping.parallel, signals, done, load, gpus)
+        run_in_workers(groups, grouping.num_processes, signals, on_result, preload, gpus)
         return
     with signals.handling(), runner:
         for group in groups:
-            run_together({index: runner.run_job(job) for index, job in group.items()}, done)
+            run_together({index: runner.run_job(job) for index, job in group.items()}, on_result)
 
 
-def build_in_worker(
-    runs: Sequence[PlannedRun], jobs: Numbered, parallel: int | None, signals: StopSignals, preload: Sequence[str] = ()
+def validate_runs_in_worker(
+    runs: Sequence[PlannedRun],
+    jobs: JobsByIndex,
+    parallel: int | None,
+    signals: StopSignals,
+    preload: Sequence[str] = (),
 ) -> bool:
     """Check in a worker process that runs can be set up with their data and model, and return whether they can.
 
@@ -157,43 +173,45 @@ def build_in_worker(
     because it knows the scenario file's line numbers.
     """
     scenarios = [job.scenario for job in jobs.values()]
-    is_serial = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
-    count = min(len(jobs), count_worker_processes(parallel, sum(run.rounds for run in scenarios), own=is_serial))
+    is_serial = all(job.cluster_address is None and job.scenario.engine.kind == "serial" for job in jobs.values())
+    count = min(
+        len(jobs), count_worker_processes(parallel, sum(run.rounds for run in scenarios), trains_in_process=is_serial)
+    )
     if not is_serial or count == 1 or any(list_python_objects(run.scenario) for run in runs):
         return False
     specs = [(to_mapping(run.scenario), run.scenario.folder, run.inputs) for run in runs]
     process = None
     try:
         with signals.handling():
-            start()
+            start_fork_server()
             _import_modules(preload, signals)  # The fork server does its own imports meanwhile.
             with signals.deferring():
-                process = WorkerProcess(partial(_build_runs, specs), "fedsim-trial", GRACE_S)
+                process = WorkerProcess(partial(_build_runs, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S)
             process.is_running(None)
     finally:
-        code = CRASHED if process is None else process.stop()
+        code = CRASH_EXIT_CODE if process is None else process.stop()
     return code == 0
 
 
 def _build_runs(specs: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
     """Load the data and model of each scenario without training. Return the exit code 0 if that succeeded."""
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # There is nothing to save.
     runner = SequentialRunner(get_stop_signals())
     try:
         for mapping, origin, inputs in specs:
             scenario = from_dict(mapping, folder=origin)
-            build(scenario, runner.load_data(scenario, inputs), inputs)
+            build_experiment(scenario, runner.load_data(scenario, inputs), inputs)
     except Exception:
-        return CRASHED
+        return CRASH_EXIT_CODE
     return 0
 
 
 def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
     """Return the ids of the GPUs to divide among a study's workers. Empty if the workers do not train on GPUs."""
     engines = [job.scenario.engine for job in jobs]
-    if any(engine.kind != "serial" for engine in engines) or {*map(requested_device, engines)} == {"cpu"}:
+    if any(engine.kind != "serial" for engine in engines) or {*map(get_requested_device, engines)} == {"cpu"}:
         return []
     from fedsim.clients import gpu  # This loads PyTorch.
 
@@ -212,20 +230,21 @@ def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, h
     The estimate uses the first and last run of the lowest seed. `runner` caches the data that the study starts with.
     """
     is_serial = all(job.scenario.engine.kind == "serial" for job in jobs)
-    if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
+    if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= MIN_ROUNDS_FOR_WORKERS:
         return False
     if not here and any(job.inputs for job in jobs):
         return True  # User files could crash this process, and a second worker costs little.
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
     from fedsim.engine.run.auto_engine import estimate_training_seconds
 
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
     built = (
-        build(job.scenario, runner.load_data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first)
+        build_experiment(job.scenario, runner.load_data(job.scenario, job.inputs), job.inputs)
+        for job in (*others[-1:], first)
     )
     try:
-        return any(len(jobs) * estimate_training_seconds(experiment) > WORTH_S for experiment in built)
+        return any(len(jobs) * estimate_training_seconds(experiment) > MIN_SECONDS_FOR_WORKERS for experiment in built)
     except Exception:  # The run itself will hit this error and report it.
         return False
 
@@ -244,7 +263,7 @@ class _Worker:
         self._signals = signals
         self._hosts, self._gpu = hosts, gpu
         self._process: WorkerProcess | None = None
-        self._jobs: Numbered = {}
+        self._jobs: JobsByIndex = {}
         self._has_several_jobs = False
         self.connection: Any = None
 
@@ -252,7 +271,7 @@ class _Worker:
     def is_busy(self) -> bool:
         return bool(self._jobs)
 
-    def send_jobs(self, jobs: Numbered) -> None:
+    def send_jobs(self, jobs: JobsByIndex) -> None:
         """Send a group of runs to the worker process, and start the process if necessary."""
         self._jobs, self._has_several_jobs = dict(jobs), len(jobs) > 1
         if self._process is None or not self._process.is_running():
@@ -260,16 +279,16 @@ class _Worker:
             with self._signals.deferring():  # An interrupt here would leave an untracked process.
                 self._start()
         sent = {
-            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.anew)
+            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite)
             for index, job in jobs.items()
         }
         self.connection.send(sent)
 
     def _start(self) -> None:
-        self._process = WorkerProcess(partial(_serve_jobs, self._hosts, self._gpu), "fedsim-worker", GRACE_S)
+        self._process = WorkerProcess(partial(_serve_jobs, self._hosts, self._gpu), "fedsim-worker", SHUTDOWN_TIMEOUT_S)
         self.connection = self._process.connection
 
-    def collect_results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
+    def collect_results(self) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
         """Return the finished jobs' results, and the jobs to retry one by one because the process died.
 
         If the process died while it had a single job, that job fails with the cause of death as its error.
@@ -280,18 +299,20 @@ class _Worker:
             while self._jobs and (not results or self.connection.poll()):
                 index, status, exit_code, error = self.connection.recv()
                 folder = self._jobs.pop(index).folder
-                results.append((index, RunResult(folder, status, summary_in(folder), exit_code, error)))
+                results.append((index, RunResult(folder, status, read_summary_or_empty(folder), exit_code, error)))
         except (EOFError, ConnectionResetError):
             reason, unfinished, self._jobs = self._describe_exit(), self._jobs, {}
             if self._has_several_jobs:
                 return results, unfinished
             for index, job in unfinished.items():
-                results.append((index, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, reason)))
+                results.append(
+                    (index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, reason))
+                )
         return results, {}
 
     def _describe_exit(self) -> str:
         assert self._process is not None, "a job has a process"
-        code = self._process.stop(GRACE_S)
+        code = self._process.stop(SHUTDOWN_TIMEOUT_S)
         self._process, self.connection = None, None
         if code < 0:
             return f"the worker process was killed by {signal.Signals(-code).name}" + (
@@ -310,7 +331,7 @@ class _Worker:
     def stop(self) -> None:
         """Wait for the process to exit, and kill it after the grace period."""
         if self._process is not None:
-            self._process.stop(GRACE_S)
+            self._process.stop(SHUTDOWN_TIMEOUT_S)
         self._process = None
 
 
@@ -319,7 +340,7 @@ def _serve_jobs(hosts: int, gpu: str | None, connection: Connection) -> None:
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
     signals = get_stop_signals()  # A Ray session restores this handler.
-    signals.led = True
+    signals.ignores_second_signal = True
 
     def send_result(index: int, result: RunResult) -> None:
         connection.send((index, result.status, result.exit_code, result.error))

@@ -17,7 +17,7 @@ MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 """For versions 2 and 1: the file with the limit, the file with the usage, and the prefix of keys in `memory.stat`."""
 
 
-def cpu_limit(proc: Path) -> float | None:
+def read_cpu_limit(proc: Path) -> float | None:
     """Return the CPU quota of this process's container or job in cores, or None if there is no quota."""
     limits = []
     for group in _find_cgroup_folders(proc, "cpu"):
@@ -29,12 +29,12 @@ def cpu_limit(proc: Path) -> float | None:
     return min(limits, default=None)
 
 
-def memory_limit(proc: Path) -> int | None:
+def read_memory_limit(proc: Path) -> int | None:
     """Return the memory limit of this process's container or job in bytes, or None if there is no limit."""
     return min((limit for limit, _, _ in _read_memory_limits(proc)), default=None)
 
 
-def free_memory(proc: Path) -> int | None:
+def read_free_memory(proc: Path) -> int | None:
     """Return how many more bytes fit below the memory limit of this container or job, or None if there is no limit."""
     free = []
     for limit, usage_file, prefix in _read_memory_limits(proc):

@@ -13,11 +13,11 @@ from typing import BinaryIO
 
 from fedsim.core.errors import DiskError, ScenarioError
 
-TEMPORARY = ".tmp"
+TEMPORARY_SUFFIX = ".tmp"
 """The suffix of every temporary name. A file with this suffix is never a result."""
 
 
-LONGEST = 255
+MAX_NAME_BYTES = 255
 """The maximum length of a file name in bytes."""
 
 
@@ -29,7 +29,9 @@ def check_path(path: Path, what: str) -> Path:
     ScenarioError : the name is too long, contains a zero byte, or leads into a loop of links.
     """
     try:
-        if any(len(os.fsencode(name)) > LONGEST for name in path.parts):  # `os.stat` misses it in a missing folder
+        if any(
+            len(os.fsencode(name)) > MAX_NAME_BYTES for name in path.parts
+        ):  # `os.stat` misses it in a missing folder
             raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
         os.stat(path)
     except (OSError, ValueError) as error:
@@ -85,7 +87,7 @@ def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) 
                 write(file)
             return
         final = Path(os.path.realpath(path))
-        temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
+        temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
         try:
             with open(temporary, "wb") as file:
                 write(file)
@@ -106,7 +108,7 @@ def atomic_folder(path: str | Path) -> Iterator[Path]:
     folder is not writable, and removes the temporary folder in that case.
     """
     final = Path(path)
-    temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
+    temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
     with reporting_disk_errors(final):
         shutil.rmtree(temporary, ignore_errors=True)  # left by a killed process with the same ID
         temporary.mkdir(parents=True)
@@ -128,9 +130,9 @@ def _sync_file(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def remove_temporaries(folder: str | Path) -> list[Path]:
+def remove_temporary_files(folder: str | Path) -> list[Path]:
     """Remove the temporary files that a killed process left in a folder. No other process may be writing there."""
-    leftovers = list(Path(folder).glob(f".*{TEMPORARY}"))
+    leftovers = list(Path(folder).glob(f".*{TEMPORARY_SUFFIX}"))
     for item in leftovers:
         if item.is_dir() and not item.is_symlink():
             shutil.rmtree(item, ignore_errors=True)

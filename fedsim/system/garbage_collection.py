@@ -10,15 +10,15 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fedsim.system.portable import writes_files
+from fedsim.system.portable import has_files_open_for_writing
 
-YOUNG = 10_000
+COLLECTION_THRESHOLD = 10_000
 """The number of new objects between two collections. Python's default is 700, or 2,000 from version 3.13."""
 
 
-def collect_seldom() -> None:
+def raise_gc_threshold() -> None:
     """Make Python's garbage collector run less often. Objects outside reference cycles are still freed immediately."""
-    gc.set_threshold(YOUNG)
+    gc.set_threshold(COLLECTION_THRESHOLD)
 
 
 @contextmanager
@@ -43,7 +43,7 @@ class GarbageCounter:
     def __init__(self) -> None:
         self.nbytes = 0
 
-    def clear_above(self, max_bytes: int) -> None:
+    def collect_if_above(self, max_bytes: int) -> None:
         """Run the garbage collector if more than `max_bytes` are waiting to be freed.
 
         A collection takes about 0.1 s.
@@ -59,5 +59,5 @@ def skip_final_collection() -> None:
     They are not skipped while a file is open for writing, because user code may rely on them to flush it. Objects in
     cycles get no `__del__` call, which Python does not guarantee anyway. `atexit` and `weakref.finalize` still run.
     """
-    if not writes_files():
+    if not has_files_open_for_writing():
         gc.freeze()

@@ -8,16 +8,16 @@ from collections.abc import Iterator
 from fedsim.system import cgroup, portable
 
 
-def memory_limit() -> tuple[int, str]:
+def find_memory_limit() -> tuple[int, str]:
     """Return the tightest limit on the memory of this process in bytes, and the name of that limit."""
     return min(_collect_memory_limits())
 
 
 def _collect_memory_limits() -> Iterator[tuple[int, str]]:
     yield os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "the memory of this machine"
-    for command, size in portable.memory_ulimits().items():
+    for command, size in portable.read_memory_ulimits().items():
         yield size, f"the limit set by `{command}`"
-    if (limit := cgroup.memory_limit(portable.PROC)) is not None:
+    if (limit := cgroup.read_memory_limit(portable.PROC)) is not None:
         yield limit, "the limit of the container or job"
 
 
@@ -34,7 +34,7 @@ def is_allocation_error(error: BaseException) -> bool:
 
 def describe_allocation_error() -> str:
     """Return the out-of-memory message for the user, with the memory limit and the settings that reduce memory use."""
-    limit, name = memory_limit()
+    limit, name = find_memory_limit()
     return (
         f"out of memory: this process may use at most {limit:,} bytes ({name}); "
         "use a smaller model, client.batch_size or client.lane, or provide more memory"

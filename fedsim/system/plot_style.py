@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-INK, SOFT = "#2B2B2B", "#9A9A9A"
+TEXT_COLOR, AXIS_COLOR = "#2B2B2B", "#9A9A9A"
 STYLE: dict[Any, Any] = {
     "text.parse_math": False,
     "font.size": 9.5,
@@ -12,13 +12,13 @@ STYLE: dict[Any, Any] = {
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
     "axes.titlepad": 9,
-    "axes.edgecolor": SOFT,
-    "axes.labelcolor": INK,
+    "axes.edgecolor": AXIS_COLOR,
+    "axes.labelcolor": TEXT_COLOR,
     "axes.spines.top": False,
     "axes.spines.right": False,
-    "text.color": INK,
-    "xtick.color": INK,
-    "ytick.color": INK,
+    "text.color": TEXT_COLOR,
+    "xtick.color": TEXT_COLOR,
+    "ytick.color": TEXT_COLOR,
     "legend.frameon": False,
 }
 

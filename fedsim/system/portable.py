@@ -37,7 +37,7 @@ LOCKS_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, err
 """The errors with which a file system reports that it has no locks."""
 
 
-def lock(file: int) -> None:
+def lock_file(file: int) -> None:
     """Lock an open file for this process, until the file is closed or the process ends.
 
     On a file system without locks (Lustre without the option `flock`, NFS without a lock daemon), log one warning and
@@ -68,7 +68,7 @@ def get_open_file_limit(default: int) -> int:
     return default if soft == resource.RLIM_INFINITY else soft
 
 
-def memory_ulimits() -> dict[str, int]:
+def read_memory_ulimits() -> dict[str, int]:
     """Return the limits on this process's memory in bytes, by the shell command that sets each of them."""
     if not HAS_LOCKS:
         return {}
@@ -77,7 +77,7 @@ def memory_ulimits() -> dict[str, int]:
     return {command: size for command, size in soft.items() if size != resource.RLIM_INFINITY}
 
 
-def writes_files() -> bool:
+def has_files_open_for_writing() -> bool:
     """Return whether this process has a regular file other than its standard streams open for writing.
 
     True if unknown.
@@ -102,7 +102,7 @@ def read_own_peak_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * scale
 
 
-def free_ram() -> int:
+def read_free_ram() -> int:
     """Return the bytes that this process can allocate without swapping or exceeding its cgroup's memory limit.
 
     Without /proc, return the machine's total memory.
@@ -112,14 +112,14 @@ def free_ram() -> int:
     except OSError:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else sys.maxsize
     available = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
-    below_limit = cgroup.free_memory(PROC)
+    below_limit = cgroup.read_free_memory(PROC)
     return available if below_limit is None else min(available, below_limit)
 
 
-def free_shared() -> int:
+def read_free_shared_memory() -> int:
     """Return the bytes available for shared memory files, which also count against the memory limit."""
     folder = Path("/dev/shm")
-    return min(shutil.disk_usage(folder).free, free_ram()) if folder.is_dir() else free_ram()
+    return min(shutil.disk_usage(folder).free, read_free_ram()) if folder.is_dir() else read_free_ram()
 
 
 @cache
@@ -148,7 +148,7 @@ def release_freed_memory() -> None:
 def count_usable_cores() -> int:
     """Return how many cores this process may use: its CPU affinity, limited by its cgroup's quota (rounded up)."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    quota = cgroup.cpu_limit(PROC)
+    quota = cgroup.read_cpu_limit(PROC)
     return cores if quota is None else min(cores, math.ceil(quota))
 
 
@@ -175,7 +175,7 @@ def count_oom_kills() -> int:
     return count
 
 
-def has_children() -> bool:
+def has_child_processes() -> bool:
     """Return whether this process has a child process. True if unknown."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # WNOWAIT leaves the exit status in place

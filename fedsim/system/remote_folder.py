@@ -55,7 +55,7 @@ class CheckpointURL:
         """The remote folder that contains this folder."""
         return CheckpointURL(self.url.rstrip("/").rpartition("/")[0])
 
-    def check(self) -> CheckpointURL:
+    def check_protocol(self) -> CheckpointURL:
         """Check that the URL's protocol is supported, without contacting the store, and return this folder.
 
         Raises
@@ -105,13 +105,13 @@ class CheckpointURL:
         with self._open_filesystem() as (files, root):
             return bool(files.exists(f"{root}/{name}"))
 
-    def put(self, file: Path, name: str) -> None:
+    def upload_file(self, file: Path, name: str) -> None:
         """Upload one local file to the remote folder, under the given name."""
         with self._open_filesystem() as (files, root):
             _make_folder(files, root)
             files.put_file(str(file), f"{root}/{name}")
 
-    def get(self, name: str, file: Path) -> None:
+    def download_file(self, name: str, file: Path) -> None:
         """Download the file `name` from the remote folder to the local path `file`."""
         with self._open_filesystem() as (files, root):
             files.get_file(f"{root}/{name}", str(file))
@@ -120,7 +120,7 @@ class CheckpointURL:
         """Upload all files of a local folder to the remote folder, and return their SHA-256 digests and sizes."""
         digests = hash_files(folder)
         for name in digests:
-            self.put(folder / name, name)
+            self.upload_file(folder / name, name)
         return digests
 
     def download(self, folder: Path, prefix: str = "") -> None:

@@ -25,8 +25,8 @@ class Stopped(KeyboardInterrupt):
     def __init__(self, signum: int) -> None:
         self.signum = signum
         self.exit_code = EXIT_CODES.get(signal.Signals(signum), 130)
-        self.word = "interrupted" if signum == signal.SIGINT else "terminated"
-        super().__init__(self.word)
+        self.description = "interrupted" if signum == signal.SIGINT else "terminated"
+        super().__init__(self.description)
 
 
 class StopSignals:
@@ -40,7 +40,7 @@ class StopSignals:
     """
 
     def __init__(self) -> None:
-        self.led = False
+        self.ignores_second_signal = False
         self._depth = 0
         self._received: int | None = None
         self._is_deferred = False
@@ -50,7 +50,7 @@ class StopSignals:
 
     def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._received is not None:
-            if self.led:
+            if self.ignores_second_signal:
                 return
             os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
         self._received = signum

@@ -45,7 +45,7 @@ class EscapingStream:
 
 
 @contextmanager
-def as_written() -> Iterator[None]:
+def unescaped_output() -> Iterator[None]:
     """Let terminal control characters through inside this block, so that a user's program can print in color."""
     out, err = (
         stream.rich_proxied_file if isinstance(stream, EscapingStream) else stream

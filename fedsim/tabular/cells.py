@@ -19,13 +19,13 @@ from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import (
     SAMPLE_ROWS,
     TableHeader,
-    build_given_header,
-    drop_trailing_empty,
+    build_header_from_names,
+    drop_trailing_empty_cells,
     find_header,
     is_comment,
-    name_key,
+    normalize_column_name,
 )
-from fedsim.tabular.records import Record, is_blank, json_records, read_worksheets, text_records
+from fedsim.tabular.records import Record, is_blank, iterate_json_records, iterate_text_records, read_worksheets
 
 DELIMITERS = (",", ";", "\t", "|")
 """The cell delimiters that the table reader detects automatically."""
@@ -46,11 +46,11 @@ class Dialect:
     """The column names of a file without a header."""
 
 
-DETECT = Dialect()
+AUTO_DIALECT = Dialect()
 
 
 @dataclass(frozen=True)
-class SplitCandidate:
+class ParseCandidate:
     """One possible way to parse a table file into rows: with a certain delimiter, or from a certain Excel sheet."""
 
     records: Callable[[], Iterator[Record]]
@@ -88,17 +88,21 @@ class TableCells:
         return _END_OF_CELL.join(chunks).split(_END_OF_CELL) if chunks else []
 
 
-def matching_columns(names: Sequence[str], name: str) -> list[int]:
+def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
     """Return the indices of the columns with this name. Without an exact match, case, spaces, `-` and `_` are ignored.
 
-    >>> matching_columns(["a", "A", "Start S"], "A"), matching_columns(["a", "A", "Start S"], "start_s")
+    >>> find_matching_columns(["a", "A", "Start S"], "A"), find_matching_columns(["a", "A", "Start S"], "start_s")
     ([1], [2])
     """
     exact = [index for index, column in enumerate(names) if column == name]
-    return exact or [index for index, column in enumerate(names) if column and name_key(column) == name_key(name)]
+    return exact or [
+        index
+        for index, column in enumerate(names)
+        if column and normalize_column_name(column) == normalize_column_name(name)
+    ]
 
 
-def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCandidate]:
+def list_parse_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[ParseCandidate]:
     """Open a table file and return the possible ways to parse it, one per delimiter or sheet, the likeliest first.
 
     Raises
@@ -108,7 +112,7 @@ def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCa
     content = read_bytes(path)
     if is_workbook(content):
         sheets = read_worksheets(content, path, dialect.sheet)
-        return [SplitCandidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
+        return [ParseCandidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
     if dialect.sheet is not None:
         raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
     text = decode(content, path, dialect.encoding)
@@ -116,7 +120,7 @@ def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCa
         raise ReadError(path, "is not a text file")
     suffixes = {suffix.lower() for suffix in path.suffixes}
     if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
-        return [SplitCandidate(partial(json_records, text, path))]
+        return [ParseCandidate(partial(iterate_json_records, text, path))]
     delimiters: Sequence[str] = (
         sorted(DELIMITERS, key=lambda delimiter: delimiter != "\t") if ".tsv" in suffixes else DELIMITERS
     )
@@ -125,12 +129,13 @@ def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCa
     if dialect.delimiter is not None:
         delimiters = [dialect.delimiter]
     return [
-        SplitCandidate(partial(text_records, text, delimiter, path), delimiter=delimiter) for delimiter in delimiters
+        ParseCandidate(partial(iterate_text_records, text, delimiter, path), delimiter=delimiter)
+        for delimiter in delimiters
     ]
 
 
 def read_cells(
-    path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *, row_names: bool = False
+    path: Path, expected: Sequence[str], dialect: Dialect = AUTO_DIALECT, *, row_names: bool = False
 ) -> TableCells:
     """Read a table. Skip titles above the header, comments, empty rows, repeated headers and a final row of totals.
 
@@ -145,12 +150,12 @@ def read_cells(
     ------
     ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
     """
-    parses: list[tuple[TableHeader, SplitCandidate, list[Record]]] = []
-    for candidate in find_split_candidates(path, dialect):
+    parses: list[tuple[TableHeader, ParseCandidate, list[Record]]] = []
+    for candidate in list_parse_candidates(path, dialect):
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
             sample.extend(islice(candidate.records(), SAMPLE_ROWS))
-        header = build_given_header(sample, dialect.columns) if dialect.columns else find_header(sample, expected)
+        header = build_header_from_names(sample, dialect.columns) if dialect.columns else find_header(sample, expected)
         if header is None:
             next(candidate.records(), None)  # If an error cut the sample short, this raises it.
         else:
@@ -183,7 +188,7 @@ def _has_row_names(sample: Sequence[Record], width: int) -> bool:
 def _iterate_data_rows(
     records: Iterable[Record], names: Sequence[str], width: int, *, has_comments: bool
 ) -> Iterator[Record]:
-    keys = list(map(name_key, drop_trailing_empty(list(names))))
+    keys = list(map(normalize_column_name, drop_trailing_empty_cells(list(names))))
     first_name = names[0].casefold()
     for line, cells in records:
         first = cells[0].strip() if cells else ""
@@ -197,11 +202,13 @@ def _iterate_data_rows(
 
 
 def _repeats_header(cells: list[str], keys: list[str]) -> bool:
-    return len(cells) >= len(keys) and all(name_key(cell) == key for cell, key in zip(cells, keys, strict=False))
+    return len(cells) >= len(keys) and all(
+        normalize_column_name(cell) == key for cell, key in zip(cells, keys, strict=False)
+    )
 
 
-def _collect_columns(path: Path, header: TableHeader, candidate: SplitCandidate, rows: Iterable[Record]) -> TableCells:
-    width, named = len(header.names), len(drop_trailing_empty(list(header.names)))
+def _collect_columns(path: Path, header: TableHeader, candidate: ParseCandidate, rows: Iterable[Record]) -> TableCells:
+    width, named = len(header.names), len(drop_trailing_empty_cells(list(header.names)))
     chunks: list[list[str]] = [[] for _ in range(width)]
     lines, irregular = array("q"), {}
     pending: list[list[str]] = []
@@ -216,7 +223,7 @@ def _collect_columns(path: Path, header: TableHeader, candidate: SplitCandidate,
             flush()
         if len(cells) != width:
             # A workbook does not store the empty cells at the end of a row.
-            if len(drop_trailing_empty(cells)) > width or (len(cells) < named and candidate.sheet is None):
+            if len(drop_trailing_empty_cells(cells)) > width or (len(cells) < named and candidate.sheet is None):
                 irregular[len(lines)] = len(cells)
             cells = (cells + [""] * width)[:width]
         pending.append(cells)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedsim.core import Problem, ScenarioError
 
-MAX_REPORTED = 20
+MAX_REPORTED_LINES = 20
 """The maximum number of invalid lines that an error message lists."""
 
 
@@ -26,7 +26,9 @@ def raise_problems(path: Path, problems: list[Problem]) -> None:
     if not problems:
         return
     ordered = sorted(problems, key=lambda problem: (problem.line, problem.column))
-    if len(ordered) > MAX_REPORTED:
-        rest = Problem(str(path), ordered[MAX_REPORTED].line, 1, "", f"... and {len(ordered) - MAX_REPORTED} more")
-        ordered = [*ordered[:MAX_REPORTED], rest]
+    if len(ordered) > MAX_REPORTED_LINES:
+        rest = Problem(
+            str(path), ordered[MAX_REPORTED_LINES].line, 1, "", f"... and {len(ordered) - MAX_REPORTED_LINES} more"
+        )
+        ordered = [*ordered[:MAX_REPORTED_LINES], rest]
     raise ScenarioError(ordered)

@@ -53,16 +53,16 @@ def normalize_text(text: str) -> str:
     return unicodedata.normalize("NFC", text.strip())
 
 
-def name_key(name: str) -> str:
+def normalize_column_name(name: str) -> str:
     """Normalize a column name for comparison: remove case, spaces, hyphens, underscores and NumPy's leading `# `.
 
-    >>> name_key(" Start S"), name_key("start_s")
+    >>> normalize_column_name(" Start S"), normalize_column_name("start_s")
     ('starts', 'starts')
     """
     return re.sub(r"^# |[\s_-]+", "", unicodedata.normalize("NFKC", name).casefold())
 
 
-def drop_trailing_empty(cells: list[str]) -> list[str]:
+def drop_trailing_empty_cells(cells: list[str]) -> list[str]:
     """Return a row's cells without the empty ones at the end."""
     end = len(cells)
     while end and not cells[end - 1].strip():
@@ -80,7 +80,7 @@ def is_comment(cells: list[str], width: int) -> bool:
     if not first.startswith(("#", "```")):
         return False
     is_prose = first.startswith("# ") and all(cell[:1] == " " and cell[1:2].isalpha() for cell in cells[1:])
-    return is_prose or is_blank(cells[1:]) or not len(drop_trailing_empty(cells)) <= width <= len(cells)
+    return is_prose or is_blank(cells[1:]) or not len(drop_trailing_empty_cells(cells)) <= width <= len(cells)
 
 
 def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeader | None:
@@ -91,10 +91,10 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
-    wanted = {name_key(name) for name in expected}
+    wanted = {normalize_column_name(name) for name in expected}
     for index, cells in rows:
         if (
-            wanted <= set(map(name_key, cells))
+            wanted <= set(map(normalize_column_name, cells))
             and _count_filled_cells(cells) > 1
             and _is_preamble(sample[:index], cells)
         ):
@@ -110,14 +110,14 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     return _build_header(sample, *next(full, rows[0]), is_match=False)
 
 
-def build_given_header(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
+def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
     """Build the header of a table file that has none, from the user's column names. Title rows are skipped."""
     rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
     data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
     start, first = next(data, rows[0])
-    is_match = len(drop_trailing_empty(first)) <= len(names) <= len(first)
+    is_match = len(drop_trailing_empty_cells(first)) <= len(names) <= len(first)
     return TableHeader(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
 
 
@@ -128,13 +128,13 @@ def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_
         sample[index][0],
         names,
         is_match,
-        _measure_regularity(sample[index + 1 :], len(drop_trailing_empty(cells))),
+        _measure_regularity(sample[index + 1 :], len(drop_trailing_empty_cells(cells))),
     )
 
 
 def _measure_regularity(records: Sequence[Record], width: int) -> float:
     rows = [cells for _, cells in records if not is_blank(cells)]
-    return sum(len(drop_trailing_empty(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
+    return sum(len(drop_trailing_empty_cells(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
 
 def _count_filled_cells(cells: list[str]) -> int:

@@ -21,7 +21,7 @@ DecimalMark = Literal["point", "comma"]
 Vector = npt.NDArray[np.float64]
 Mask = npt.NDArray[np.bool_]
 
-MISSING = frozenset({"", "?", "na", "n/a", "nan", "-nan", "null", "none", "#n/a", "#na", "<na>"})
+MISSING_VALUE_TEXTS = frozenset({"", "?", "na", "n/a", "nan", "-nan", "null", "none", "#n/a", "#na", "<na>"})
 """The cell texts, in lower case, that mean a missing value in a column of numbers."""
 
 _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
@@ -45,12 +45,12 @@ class NumericColumn:
     ----------
     values : the numbers; NaN where a cell is missing or is text.
     is_text : a mask of the cells that are neither a number nor a missing value.
-    mark : the decimal mark that was used.
+    decimal_mark : the decimal mark that was used.
     """
 
     values: Vector
     is_text: Mask
-    mark: DecimalMark = "point"
+    decimal_mark: DecimalMark = "point"
 
 
 def normalize_number(cell: str, mark: DecimalMark) -> str | None:
@@ -65,7 +65,7 @@ def normalize_number(cell: str, mark: DecimalMark) -> str | None:
             for character in cell
         )
     cell = cell.strip().lower()
-    if cell in MISSING:
+    if cell in MISSING_VALUE_TEXTS:
         return "nan"
     if not _PATTERNS[mark].fullmatch(cell):
         return None
@@ -167,4 +167,4 @@ def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
     readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
     is_clear = len(readings) == 1 and len(only.values) and not only.is_text.any()
-    return only.mark if is_clear and not _parse_numbers(cells[:1000], only.mark).is_text.any() else None
+    return only.decimal_mark if is_clear and not _parse_numbers(cells[:1000], only.decimal_mark).is_text.any() else None

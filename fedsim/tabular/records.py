@@ -30,10 +30,10 @@ def is_blank(cells: list[str]) -> bool:
     return not any(map(str.strip, cells))
 
 
-def text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
+def iterate_text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
     r"""Yield (line number, cells) for each row of delimited text, such as CSV. Cells may be quoted as in RFC 4180.
 
-    >>> list(text_records('a;"b\n;c"\r\n1;2', ";", Path("a.csv")))
+    >>> list(iterate_text_records('a;"b\n;c"\r\n1;2', ";", Path("a.csv")))
     [(1, ['a', 'b\n;c']), (3, ['1', '2'])]
     """
     csv.field_size_limit(max(csv.field_size_limit(), _MAX_CELL))
@@ -58,7 +58,7 @@ def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path
     raise ReadError(path, 'a quote (") opens here and never closes', number)
 
 
-def json_records(text: str, path: Path) -> Iterator[Record]:
+def iterate_json_records(text: str, path: Path) -> Iterator[Record]:
     """Yield (line number, cells) for each row of JSON Lines. For objects, a first row with all their keys is added."""
     names = dict.fromkeys(name for _, row in _iterate_json_rows(text, path) if isinstance(row, dict) for name in row)
     if names:

@@ -8,6 +8,6 @@ from __future__ import annotations
 from fedsim.task.config import LearningTask
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
-from fedsim.task.usual import usual_loss
+from fedsim.task.usual import choose_default_loss
 
-__all__ = ["LearningTask", "Loss", "TaskMetric", "usual_loss"]
+__all__ = ["LearningTask", "Loss", "TaskMetric", "choose_default_loss"]

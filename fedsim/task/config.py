@@ -6,15 +6,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated
 
-from fedsim.core import ScenarioError, Targets
+from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.tagged import OneOf
 from fedsim.task import losses, metrics, plugin
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
-from fedsim.task.usual import usual_loss
+from fedsim.task.usual import choose_default_loss
 
-AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
-AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.expand_metric_name)]
+AnyLoss = Annotated[Loss, OneOf("kind", losses.get_catalog, plugin.LOSS_EXTENSION_POINT)]
+AnyMetric = Annotated[
+    TaskMetric,
+    OneOf("kind", metrics.get_catalog, plugin.METRIC_EXTENSION_POINT, expand_shorthand=metrics.expand_metric_name),
+]
 
 _TASK_NAMES = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
 """How error messages name each kind of model output."""
@@ -48,38 +51,44 @@ class LearningTask:
 
     def __post_init__(self) -> None:
         # Stop conditions and reports look metrics up by name.
-        metrics.brought.update(zip(self.names, self.metrics or (), strict=True))
+        metrics.configured_metrics.update(zip(self.metric_names, self.metrics or (), strict=True))
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def metric_names(self) -> tuple[str, ...]:
         """The names of the configured metrics."""
         return tuple(metric.name for metric in self.metrics or ())
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for metrics that are listed twice or do not fit the loss."""
-        for index, name in enumerate(self.names):
-            if name in self.names[:index]:
+        for index, name in enumerate(self.metric_names):
+            if name in self.metric_names[:index]:
                 yield f"metrics.{index}", f"the metric {name} is listed twice; remove the duplicate"
         yield from self._check_combinations()
 
     def _check_combinations(self) -> Iterator[tuple[str, str]]:
         for index, metric in enumerate(self.metrics or ()):
-            if self.loss is not None and self.loss.answers not in (*metric.of, "any"):
-                actual, wanted = _TASK_NAMES[self.loss.answers], " or ".join(_TASK_NAMES[kind] for kind in metric.of)
+            if self.loss is not None and self.loss.model_output_kind not in (*metric.supported_output_kinds, "any"):
+                actual, wanted = (
+                    _TASK_NAMES[self.loss.model_output_kind],
+                    " or ".join(_TASK_NAMES[kind] for kind in metric.supported_output_kinds),
+                )
                 yield f"metrics.{index}", f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}"
 
-    def filled(self, targets: Targets) -> LearningTask:
+    def fill_defaults(self, targets: TargetSpec) -> LearningTask:
         """Return a copy of the task in which a missing loss or missing metrics are set to the defaults for the targets.
 
         Raises
         ------
         ScenarioError : the loss or a metric does not fit the targets.
         """
-        loss = self.loss or usual_loss(targets)
-        mismatch = loss.refusal(targets)
+        loss = self.loss or choose_default_loss(targets)
+        mismatch = loss.find_target_mismatch(targets)
         if mismatch is not None:
             raise ScenarioError(f"task.loss: {mismatch}")
-        defaults = tuple(metrics.find_builtin_metric(name) for name in (loss.usual or usual_loss(targets).usual))
+        defaults = tuple(
+            metrics.find_builtin_metric(name)
+            for name in (loss.default_metric_names or choose_default_loss(targets).default_metric_names)
+        )
         task = LearningTask(loss=loss, metrics=defaults if self.metrics is None else self.metrics)
         for key, message in task._check_combinations():
             raise ScenarioError(f"task.{key}: {message}")

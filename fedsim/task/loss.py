@@ -6,14 +6,14 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core import Targets
-from fedsim.task.masking import holds_tokens, share_unmasked
+from fedsim.core import TargetSpec
+from fedsim.task.masking import are_token_sequences, compute_unmasked_fraction
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
-Answer = Literal["classes", "yes or no", "numbers", "any"]
+OutputKind = Literal["classes", "yes or no", "numbers", "any"]
 """What a model's outputs mean: class scores, binary logits, real values, or unknown (`any`)."""
 _TINY = 1e-20
 """A tiny number that replaces a divisor of 0, which occurs if all targets of a batch are masked."""
@@ -34,35 +34,35 @@ class Loss(ABC):
     --------
     >>> import torch
     >>> from fedsim.task.losses.mse import Mse
-    >>> Mse().of(torch.tensor([1.0, 3.0]), torch.tensor([0.0, 0.0])).tolist()
+    >>> Mse().compute_per_example(torch.tensor([1.0, 3.0]), torch.tensor([0.0, 0.0])).tolist()
     [1.0, 9.0]
     """
 
     kind: str
     """The name of this loss."""
 
-    answers: ClassVar[Answer]
+    model_output_kind: ClassVar[OutputKind]
     """What the model's outputs mean under this loss, such as class scores. This determines which metrics apply."""
-    usual: ClassVar[tuple[str, ...]] = ()
+    default_metric_names: ClassVar[tuple[str, ...]] = ()
     """The names of the metrics that are reported with this loss if the scenario lists none."""
-    brought: ClassVar[bool] = False
+    is_custom: ClassVar[bool] = False
     """Whether this loss is user code."""
-    stacked: ClassVar[bool] = False
+    has_analytic_gradient: ClassVar[bool] = False
     """Whether this loss has a hand-written gradient, which the fast batched training of MLPs needs."""
 
     @abstractmethod
-    def of(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return one loss value per example, given the model's outputs and the targets of a batch."""
 
     @abstractmethod
-    def outputs(self, targets: Targets) -> int:
+    def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that a model needs to predict these targets with this loss."""
 
     @abstractmethod
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message if this loss cannot be used with the dataset's targets, and None otherwise."""
 
-    def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Reshape a batch's outputs and targets into the form that the evaluation metrics expect.
 
         For classification, the result is scores (examples, classes) and labels (examples,). Otherwise it is two tensors
@@ -70,11 +70,11 @@ class Loss(ABC):
         """
         return (output.reshape(y.shape), y) if output.numel() == y.numel() else (output, y)
 
-    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss of a batch as a scalar tensor."""
-        return self.of(output, y).mean()
+        return self.compute_per_example(output, y).mean()
 
-    def counted(self, y: Tensor) -> Tensor:
+    def compute_example_weights(self, y: Tensor) -> Tensor:
         """Return each example's weight in a mean loss: the fraction of its targets that are not masked, usually 1.
 
         The mean loss of several batches is sum(loss * weight) / sum(weight).
@@ -83,37 +83,39 @@ class Loss(ABC):
 
         return torch.ones(len(y), device=y.device)
 
-    def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
+    def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
         """Adjust the example weights `scale` (batches, batch size) for masked tokens. By default they are unchanged.
 
         With the adjusted weights, the weighted sum of a batch's losses equals its mean loss.
         """
         return scale
 
-    def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
+    def compute_weighted_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' losses, each multiplied by its weight in `scale`.
 
         An override must work inside torch.func transforms.
         """
-        return (self.of(output, y) * scale).sum()
+        return (self.compute_per_example(output, y) * scale).sum()
 
-    def remembered(self) -> dict[str, bytes]:
+    def hash_internal_state(self) -> dict[str, bytes]:
         """Return hashes, by name, of any state that the loss keeps between batches. Built-in losses keep none."""
         return {}
 
     @property
-    def informs(self) -> bool:
+    def has_fisher_scores(self) -> bool:
         """Whether the Fisher information can be computed for this loss."""
-        return type(self).scores is not Loss.scores
+        return type(self).compute_fisher_scores is not Loss.compute_fisher_scores
 
-    def scores(self, output: Tensor) -> Tensor | None:
+    def compute_fisher_scores(self, output: Tensor) -> Tensor | None:
         """Return values whose squared gradients sum to the Fisher information E_{y ~ p} (grad log p)^2.
 
         p is the distribution that the output predicts. Return None if the loss has no such closed form.
         """
         return None
 
-    def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
+    def compute_loss_and_gradient(
+        self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return the weighted loss of several clients, and its gradient with respect to the outputs, without autograd.
 
         Parameters
@@ -137,21 +139,21 @@ class MaskableLoss(Loss):
     in transformers. If no token is masked, every weight is exactly 1, so the weighting does not change the result.
     """
 
-    def counted(self, y: Tensor) -> Tensor:
+    def compute_example_weights(self, y: Tensor) -> Tensor:
         """Return each example's weight in a mean loss, which is the fraction of its tokens that are not masked."""
-        return share_unmasked(y) if holds_tokens(y) else super().counted(y)
+        return compute_unmasked_fraction(y) if are_token_sequences(y) else super().compute_example_weights(y)
 
-    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
-        if not holds_tokens(y):
-            return super().mean(output, y)
-        shares = self.counted(y)
-        return (self.of(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
+        if not are_token_sequences(y):
+            return super().compute_batch_mean(output, y)
+        shares = self.compute_example_weights(y)
+        return (self.compute_per_example(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
 
-    def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
+    def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
         """Weight each example of a batch by its number of unmasked tokens, and keep the sum of the batch's weights."""
-        if not holds_tokens(y[0]):
+        if not are_token_sequences(y[0]):
             return scale
-        shares = self.counted(y.flatten(0, 1)).view(y.shape[:2])
+        shares = self.compute_example_weights(y.flatten(0, 1)).view(y.shape[:2])
         weights, scale = shares * scale, scale.expand_as(shares).contiguous()
         return weights * (scale.sum(1, keepdim=True) / weights.sum(1, keepdim=True).clamp(min=_TINY))

@@ -10,22 +10,22 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-def holds_tokens(y: Tensor) -> bool:
+def are_token_sequences(y: Tensor) -> bool:
     """Return whether a batch of targets consists of integer sequences, such as token ids."""
     return y.ndim > 1 and not y.is_floating_point()
 
 
-def cut_padding(output: Tensor, y: Tensor) -> Tensor:
+def trim_target_padding(output: Tensor, y: Tensor) -> Tensor:
     """Trim trailing padding from token targets, so that they are as long as the model's output sequences.
 
     A model's inputs are trimmed to the longest sequence of the batch, so its outputs may be shorter than the targets.
     The targets are trimmed only if all removed positions are masked.
     """
-    shorter = holds_tokens(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
+    shorter = are_token_sequences(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
     return y[:, : output.shape[1]] if shorter and bool((y[:, output.shape[1] :] == IGNORE_INDEX).all()) else y
 
 
-def share_unmasked(y: Tensor) -> Tensor:
+def compute_unmasked_fraction(y: Tensor) -> Tensor:
     """Return, for each example in a batch, the fraction of its targets that are not masked with -100."""
     counts = (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)
     return counts / y.shape[1:].numel()
@@ -33,6 +33,6 @@ def share_unmasked(y: Tensor) -> Tensor:
 
 def select_unmasked(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten a batch of sequences, and return the logits and targets of the tokens that are not masked with -100."""
-    scores, tokens = output.flatten(0, -2), cut_padding(output, y).flatten()
+    scores, tokens = output.flatten(0, -2), trim_target_padding(output, y).flatten()
     is_unmasked = tokens != IGNORE_INDEX
     return (scores, tokens) if bool(is_unmasked.all()) else (scores[is_unmasked], tokens[is_unmasked])

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.task.loss import Answer
+from fedsim.task.loss import OutputKind
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-Measured = tuple[npt.NDArray[np.float64], ...]
+BatchStatistics = tuple[npt.NDArray[np.float64], ...]
 """The statistics that a metric computes from a batch, such as a sum and a count, as a tuple of arrays."""
 
 
@@ -49,11 +49,11 @@ class TaskMetric(ABC):
     """Whether higher or lower values of the metric are better, or None if neither is."""
     unit: ClassVar[str] = "1"
     """The metric's unit; 1 if it has none."""
-    signed: ClassVar[bool] = False
+    can_be_negative: ClassVar[bool] = False
     """Whether the metric can be negative."""
-    most: ClassVar[float] = inf
+    largest_possible_value: ClassVar[float] = inf
     """The largest value that the metric can take, such as 1 for accuracy."""
-    of: ClassVar[tuple[Answer, ...]]
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]]
     """The kinds of model output that the metric applies to."""
 
     @property
@@ -62,23 +62,23 @@ class TaskMetric(ABC):
         return self.kind
 
     @property
-    def told(self) -> str:
+    def formatted_description(self) -> str:
         """A one-line description of the metric that includes the values of its options."""
         return self.meaning
 
     @abstractmethod
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the statistics of one batch, such as a sum and a count, from which the metric is computed.
 
         The arguments are scores (examples, classes) and labels (examples,), or outputs and targets of one shape.
         """
 
-    def add(self, one: Measured, other: Measured) -> Measured:
+    def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         """Combine the statistics of two batches. By default they are added."""
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
     @abstractmethod
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the metric from the combined statistics of all batches."""
 
 
@@ -86,7 +86,7 @@ class TaskMetric(ABC):
 class MeanMetric(TaskMetric):
     """The base class of metrics that are an average, such as accuracy. `measure` returns a sum and a count."""
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the metric's average: the sum over all batches divided by the count."""
         total, count = totals
         return float(total / count)
@@ -102,7 +102,7 @@ def predict_labels(output: Tensor, y: Tensor) -> Tensor:
     return output.argmax(dim=-1) if are_class_scores(output, y) else (output > 0).to(y.dtype)
 
 
-def to_float_arrays(*values: float | Sequence[float] | Tensor) -> Measured:
+def to_float_arrays(*values: float | Sequence[float] | Tensor) -> BatchStatistics:
     """Return numbers, or tensors of them, as float64 arrays."""
     return tuple(
         np.asarray(value.detach().cpu() if hasattr(value, "detach") else value, np.float64) for value in values

@@ -5,7 +5,7 @@ functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are
 unchanged if the loss has the attribute `answers = "numbers"`. For token targets, the value is the mean over the
 example's tokens that are not -100.
 
-A metric is one of these, and receives outputs and targets as `Loss.read` shapes them:
+A metric is one of these, and receives outputs and targets as `Loss.reshape_for_metrics` shapes them:
 
 - a function that returns one value per example, whose mean is reported;
 - a class with `measure(output, y)`, `add(one, other)` and `value(whole)`, like the built-in metrics;
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import numpy as np
 
-from fedsim.core import Targets
+from fedsim.core import TargetSpec
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -34,32 +34,34 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
-from fedsim.task.loss import Answer, Loss, MaskableLoss
-from fedsim.task.masking import cut_padding, select_unmasked
-from fedsim.task.metric import MeanMetric, Measured, TaskMetric, to_float_arrays
-from fedsim.task.usual import usual_loss
+from fedsim.task.loss import Loss, MaskableLoss, OutputKind
+from fedsim.task.masking import select_unmasked, trim_target_padding
+from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
+from fedsim.task.usual import choose_default_loss
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 
-TAKEN = {"loss": "the test loss", "distance": "the distance to the optimum of a quadratic problem"}
+RESERVED_METRIC_NAMES = {"loss": "the test loss", "distance": "the distance to the optimum of a quadratic problem"}
 """The metric names that fedsim's own evaluation already uses, and that a custom metric must not overwrite."""
-RENAME = "rename it, or give it an attribute `name`"
+RENAME_ADVICE = "rename it, or give it an attribute `name`"
 
 
 def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class that lets `task.loss` select a user's loss function or class."""
     call, options = _make_function_factory(extension_point, plugin_ref)
     answers = getattr(plugin_ref.target, "answers", "any")
-    if answers not in get_args(Answer):
+    if answers not in get_args(OutputKind):
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has answers = {answers!r}; it must be one of {', '.join(get_args(Answer))}"
+            extension_point,
+            plugin_ref,
+            f"has answers = {answers!r}; it must be one of {', '.join(get_args(OutputKind))}",
         )
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
-        y = cut_padding(output, y)
+        y = trim_target_padding(output, y)
         needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
             if needs_reshape and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
@@ -86,25 +88,25 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 class CustomLoss(MaskableLoss):
     """A custom loss. The model gets as many outputs as the default loss for the targets would need."""
 
-    answers = "any"
-    brought = True
+    model_output_kind = "any"
+    is_custom = True
 
-    def outputs(self, targets: Targets) -> int:
+    def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the default loss for these targets would need."""
-        return usual_loss(targets).outputs(targets)
+        return choose_default_loss(targets).count_output_units(targets)
 
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return None: any targets are accepted, because only the user's function knows which it supports."""
         return None
 
-    def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Reshape a batch for the metrics: flatten token sequences, and give real-valued outputs the targets' shape."""
         if output.numel() == y.numel():
             return output.reshape(y.shape), y
         return select_unmasked(output, y) if output.ndim == y.ndim + 1 else (output, y)
 
 
-def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class that lets `task.metrics` select a user's metric function or class."""
     target = plugin_ref.target
     metric_class = target if isinstance(target, type) else type(target)
@@ -116,17 +118,17 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         )
     unit, given_name = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
     name = _to_snake_case(given_name if isinstance(given_name, str) and given_name else plugin_ref.name or "metric")
-    if name in TAKEN:
+    if name in RESERVED_METRIC_NAMES:
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}",
+            f"is called {name!r}, a name reserved for {RESERVED_METRIC_NAMES[name]}; {RENAME_ADVICE}",
         )
     if (unit == "s") != name.endswith("_s"):
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}",
+            f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME_ADVICE}",
         )
     meaning = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(plugin_ref.text)).split("\n", 1)[0]
     methods: dict[str, Any] = {
@@ -151,10 +153,10 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
 class CustomMetric(TaskMetric):
     """The base class of the configs that wrap a user's evaluation metric."""
 
-    of = ("classes", "yes or no", "numbers", "any")
+    supported_output_kinds = ("classes", "yes or no", "numbers", "any")
 
 
-def on_device(part: Part, device: str) -> Part:
+def move_to_device(part: Part, device: str) -> Part:
     """Return a loss or a metric whose tensors, such as class weights, are on `device`.
 
     A custom one is copied, because the main process may go on using the original on the CPU.
@@ -235,7 +237,7 @@ def _to_per_example_losses(plugin_ref: PluginRef, result: Any, count: int) -> Te
 
 
 def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
-    def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
+    def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
         with running_user_code(str(plugin_ref.text)):
             result = self.call(output, y)
         values = _to_per_example_losses(plugin_ref, result, len(y))
@@ -252,18 +254,18 @@ def _build_accumulator_methods(plugin_ref: PluginRef, metric_class: type) -> dic
         "inner",
     )
 
-    def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
+    def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
         with running_user_code(str(plugin_ref.text)):
             result = self.inner.measure(output, y)
             return to_float_arrays(*(result if isinstance(result, tuple | list) else (result,)))
 
-    def add(self: Any, one: Measured, other: Measured) -> Measured:
+    def add(self: Any, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         if not callable(getattr(metric_class, "add", None)):
             return TaskMetric.add(self, one, other)
         with running_user_code(str(plugin_ref.text)):
             return tuple(np.asarray(part, np.float64) for part in self.inner.add(one, other))
 
-    def value(self: Any, totals: Measured) -> float:
+    def value(self: Any, totals: BatchStatistics) -> float:
         with running_user_code(str(plugin_ref.text)):
             return float(self.inner.value(totals))
 
@@ -273,16 +275,16 @@ def _build_accumulator_methods(plugin_ref: PluginRef, metric_class: type) -> dic
 def _build_torchmetrics_methods(plugin_ref: PluginRef) -> dict[str, Any]:
     """Return the methods that wrap a torchmetrics metric. The metric receives all batches at the end, in order."""
 
-    def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
+    def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
         is_float = np.full(
             len(y), float(y.is_floating_point())
         )  # statistics must be arrays, so the dtype flag is one too
         return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), is_float
 
-    def add(self: Any, one: Measured, other: Measured) -> Measured:
+    def add(self: Any, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
-    def value(self: Any, totals: Measured) -> float:
+    def value(self: Any, totals: BatchStatistics) -> float:
         import torch
 
         output, y, is_float = totals
@@ -317,13 +319,13 @@ def _to_snake_case(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "_", words).strip("_") or "metric"
 
 
-LOSS = ExtensionPoint(
+LOSS_EXTENSION_POINT = ExtensionPoint(
     "fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", build_loss_config
 )
 """Describes how fedsim loads a custom loss that is named in `task.loss`."""
-METRIC = ExtensionPoint(
+METRIC_EXTENSION_POINT = ExtensionPoint(
     "fedsim.metrics",
     "a metric: a function of outputs and targets, a class with measure and value, or one of torchmetrics",
-    metric,
+    build_metric_config,
 )
 """Describes how fedsim loads a custom metric that is named in `task.metrics`."""

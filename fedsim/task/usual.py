@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from fedsim.core import Targets
+from fedsim.core import TargetSpec
 from fedsim.task import losses
 from fedsim.task.loss import Loss
 
 
-def usual_loss(targets: Targets) -> Loss:
+def choose_default_loss(targets: TargetSpec) -> Loss:
     """Return the default loss for a dataset's targets.
 
     Parameters
@@ -21,16 +21,16 @@ def usual_loss(targets: Targets) -> Loss:
 
     Examples
     --------
-    >>> usual_loss(Targets((), 10)).kind, usual_loss(Targets((), 0)).kind
+    >>> choose_default_loss(TargetSpec((), 10)).kind, choose_default_loss(TargetSpec((), 0)).kind
     ('cross_entropy', 'mse')
-    >>> usual_loss(Targets((80,), 64)).kind, usual_loss(Targets((5,), 2)).kind
+    >>> choose_default_loss(TargetSpec((80,), 64)).kind, choose_default_loss(TargetSpec((5,), 2)).kind
     ('token_cross_entropy', 'bce')
     """
-    if targets.numbers:
+    if targets.is_regression:
         kind = "mse"
     elif not targets.shape:
         kind = "cross_entropy"
     else:
-        kind = "bce" if targets.classes <= 2 and not targets.masked else "token_cross_entropy"
-    loss: Loss = losses.catalogue()[kind]()
+        kind = "bce" if targets.num_classes <= 2 and not targets.has_masked_targets else "token_cross_entropy"
+    loss: Loss = losses.get_catalog()[kind]()
     return loss

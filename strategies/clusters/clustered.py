@@ -43,7 +43,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt
 
-from fedsim.core.clusters import ClusterRule, Placement, Question
+from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
 from fedsim.optimizers.schedules import AnySchedule
 from fedsim.strategies.clusters.inside import AnyRule
@@ -63,7 +63,7 @@ class Clustered(ClusterRule):
     """Train one model first, then one model for each cluster of similar clients (Yeganeh et al. 2022).
 
     >>> deltas = np.array([[0.0, 1.0], [5.0, 5.0], [0.0, 1.5], [5.0, 4.0]])
-    >>> [Clustered(after=1, distance=far).cut(deltas)[0].tolist() for far in (2.0, 20.0)]
+    >>> [Clustered(after=1, distance=far).compute_clusters(deltas)[0].tolist() for far in (2.0, 20.0)]
     [[0, 1, 0, 1], [0, 0, 0, 0]]
     """
 
@@ -79,9 +79,9 @@ class Clustered(ClusterRule):
     inner: AnyRule = field(default_factory=FedAvg)
     """The rule that updates each cluster's model."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Require `distance` or `clusters`, and reject a schedule by local step."""
-        yield from super().problems()
+        yield from super().find_problems()
         if self.distance is None and self.clusters is None:
             yield "", "set distance, clusters, or both, to say where the cluster tree is cut"
         if self.step_schedule is not None and self.step_schedule.by == "step":
@@ -90,39 +90,41 @@ class Clustered(ClusterRule):
                 "a schedule by step is not supported, because the server takes one step per round; use by: round",
             )
 
-    def pace(self, round: int) -> float:
+    def get_server_lr_factor(self, round: int) -> float:
         """Return the factor on the server learning rate, which follows `step_schedule` once the clusters are formed.
 
         >>> from fedsim.optimizers.schedules.linear import Linear
         >>> rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=2, min=0.46))
-        >>> [round(rule.pace(r), 2) for r in (10, 11, 12, 13, 14)]
+        >>> [round(rule.get_server_lr_factor(r), 2) for r in (10, 11, 12, 13, 14)]
         [1.0, 1.0, 0.73, 0.46, 0.46]
         """
         if self.step_schedule is None or round <= self.after:  # m does not apply to the common model
             return 1.0
-        return self.step_schedule.rate(1.0, round - self.after)
+        return self.step_schedule.get_lr(1.0, round - self.after)
 
     def start(self, population: Population) -> ClusterTree:
         """Start with all clients in one cluster."""
         return ClusterTree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
-    def asks(self, state: ClusterTree, cohort: Cohort) -> Question | None:
+    def build_query(self, state: ClusterTree, cohort: Cohort) -> ClientQuery | None:
         """Request an update from every client in the first round after the single-model phase, to cluster them."""
-        return Question("deltas") if cohort.round == self.after + 1 else None
+        return ClientQuery("deltas") if cohort.round == self.after + 1 else None
 
-    def place(self, state: ClusterTree, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[ClusterTree, Placement | None]:
+    def assign_clients(
+        self, state: ClusterTree, cohort: Cohort, answers: npt.NDArray[Any]
+    ) -> tuple[ClusterTree, ClusterAssignment | None]:
         """Cluster the clients by their updates, and assign each client a model."""
-        succeeded = np.flatnonzero(np.isfinite(told).all(axis=1))  # a client that failed has a row of NaN
-        labels, tree = self.cut(told[succeeded])
+        succeeded = np.flatnonzero(np.isfinite(answers).all(axis=1))  # a client that failed has a row of NaN
+        labels, tree = self.compute_clusters(answers[succeeded])
         sizes = np.bincount(labels, minlength=1)  # argmax needs one entry, even if all clients failed
-        assignment = np.full(len(told), sizes.argmax())
+        assignment = np.full(len(answers), sizes.argmax())
         assignment[succeeded] = labels
         # Each cluster starts from the common model 0. With one cluster, None leaves the state of `inner` untouched.
-        return ClusterTree(succeeded, tree), Placement(assignment, np.zeros(len(sizes), np.int64)) if len(
+        return ClusterTree(succeeded, tree), ClusterAssignment(assignment, np.zeros(len(sizes), np.int64)) if len(
             sizes
         ) > 1 else None
 
-    def cut(self, rows: Vector) -> tuple[Ids, Vector]:
+    def compute_clusters(self, rows: Vector) -> tuple[Ids, Vector]:
         """Cluster the rows of a matrix by Ward's method. Return each row's cluster index and SciPy's linkage matrix."""
         if len(rows) < 2:
             return np.zeros(len(rows), np.int64), np.zeros((0, 4))
@@ -135,6 +137,6 @@ class Clustered(ClusterRule):
             labels = fcluster(tree, self.clusters, "maxclust")
         return labels.astype(np.int64) - 1, tree
 
-    def tells(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
+    def get_report_arrays(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
         """Return the hierarchical clustering of the clients, which the report draws as a dendrogram."""
         return {"cluster_tree": state.joined.ravel(), "cluster_leaves": state.leaves} if len(state.joined) else {}

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.clusters import ClusterRule, Placement, Question
+from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population
 from fedsim.strategies.clusters.inside import AnyRule
 from fedsim.strategies.fedavg import FedAvg
@@ -35,7 +35,7 @@ class IFCA(ClusterRule):
     """IFCA: keep several models, and let each client train the one with the lowest loss (Ghosh et al. 2020).
 
     >>> rule, cohort = IFCA(clusters=2), Cohort(1, np.array([0, 2]))
-    >>> _, placement = rule.place(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
+    >>> _, placement = rule.assign_clients(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
     >>> placement.of.tolist()
     [0, 0, 1]
     """
@@ -47,7 +47,7 @@ class IFCA(ClusterRule):
     """The rule that updates each model."""
 
     @property
-    def starts(self) -> int:
+    def num_initial_models(self) -> int:
         """The number of initial models: one per cluster."""
         return self.clusters
 
@@ -55,12 +55,16 @@ class IFCA(ClusterRule):
         """Assign all clients to the first model."""
         return np.zeros(population.num_clients, np.int64)
 
-    def asks(self, state: Ids, cohort: Cohort) -> Question | None:
+    def build_query(self, state: Ids, cohort: Cohort) -> ClientQuery | None:
         """Request each participant's loss under every model."""
-        return Question("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
+        return ClientQuery("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
 
-    def place(self, state: Ids, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Ids, Placement | None]:
+    def assign_clients(
+        self, state: Ids, cohort: Cohort, answers: npt.NDArray[Any]
+    ) -> tuple[Ids, ClusterAssignment | None]:
         """Assign each participant the model with the lowest loss. A NaN loss counts as the highest."""
         assignment = state.copy()
-        assignment[cohort.clients] = np.where(np.isnan(told), np.inf, told).argmin(axis=1)  # argmin would select a NaN
-        return assignment, Placement(assignment, np.arange(self.clusters))
+        assignment[cohort.clients] = np.where(np.isnan(answers), np.inf, answers).argmin(
+            axis=1
+        )  # argmin would select a NaN
+        return assignment, ClusterAssignment(assignment, np.arange(self.clusters))

@@ -21,7 +21,7 @@ def get_single_model_rules() -> dict[str, type[Any]]:
     False
     """
     # Import late, because the catalog of strategies imports this module.
-    classes = import_module("fedsim.strategies").catalogue()
+    classes = import_module("fedsim.strategies").get_catalog()
     return {name: cls for name, cls in classes.items() if issubclass(cls, Rule)}
 
 

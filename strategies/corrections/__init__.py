@@ -8,10 +8,10 @@ from __future__ import annotations
 from functools import cache
 
 from fedsim.core import Correction
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 
 
 @cache
-def catalogue() -> dict[str, type[Correction]]:
+def get_catalog() -> dict[str, type[Correction]]:
     """Return the built-in corrections by their name in `correction: {name: ...}`."""
-    return discover(__name__, __path__, "name")
+    return discover_config_classes(__name__, __path__, "name")

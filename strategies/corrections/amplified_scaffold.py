@@ -30,15 +30,15 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compute_mean_gradients
 
 
 @dataclass(frozen=True)
-class PeriodState:
+class AmplifiedScaffoldState:
     """The server's state of Amplified SCAFFOLD within one period.
 
     Attributes
@@ -57,7 +57,7 @@ class PeriodState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AmplifiedScaffold(Correction[PeriodState]):
+class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
     """SCAFFOLD with control variates that are refreshed once per period, and amplified updates (Crawshaw & Liu 2024).
 
     >>> rule = AmplifiedScaffold(period=2, factor=3.0)
@@ -71,7 +71,7 @@ class AmplifiedScaffold(Correction[PeriodState]):
     """
 
     linear: ClassVar[bool] = False
-    memories: ClassVar[tuple[str, ...]] = ("control", "next")
+    stored_vectors: ClassVar[tuple[str, ...]] = ("control", "next")
 
     name: Literal["amplified_scaffold"] = "amplified_scaffold"
     period: Annotated[int, Ge(1)] = 1
@@ -79,60 +79,64 @@ class AmplifiedScaffold(Correction[PeriodState]):
     factor: Annotated[float, Ge(0)] = 1.0
     """gamma, the factor by which a period's total update is amplified at its end."""
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Require SGD, because the control variates are computed from the SGD update."""
         yield from check_optimizer_is_sgd(setting, self.name)
 
-    def exact(self) -> bool:
+    def converges_to_optimum(self) -> bool:
         """Return True for a positive factor: like SCAFFOLD, the method then converges to the optimum on quadratics."""
         return self.factor > 0.0
 
-    def _get_control_variates(self, lane: Before) -> Rows:
+    def _get_control_variates(self, lane: HookInputs) -> Rows:
         """Return the clients' control variates, which are refreshed at their first participation in a period."""
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
-        return np.where(lane.numbers["visits"][:, None] == 0, lane.own["next"], lane.own["control"])
+        return np.where(lane.per_client["visits"][:, None] == 0, lane.stored["next"], lane.stored["control"])
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Add the server's minus the client's control variate, c - c_i, to every gradient."""
-        return Given(shift=lane.shared["c"] - self._get_control_variates(lane))
+        return TrainingAdjustments(shift=lane.shared["c"] - self._get_control_variates(lane))
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store each client's control variate, and the running mean of its uncorrected gradients in this period."""
-        control, before = self._get_control_variates(lane), lane.own["next"]
+        control, before = self._get_control_variates(lane), lane.stored["next"]
         raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
-        share = (1.0 / (1.0 + lane.numbers["visits"]))[:, None].astype(raw.dtype)
+        share = (1.0 / (1.0 + lane.per_client["visits"]))[:, None].astype(raw.dtype)
         # The first participation stores `raw` itself, without rounding, so P = 1 is bitwise identical to SCAFFOLD.
         return {"control": control, "next": np.where(share == 1.0, raw, before + share * (raw - before))}
 
-    def start(self, params: Parameters, population: Population) -> PeriodState:
+    def start(self, params: Parameters, population: Population) -> AmplifiedScaffoldState:
         """Start with the server's control variate c = 0, at the first round of a period."""
         zero = np.zeros(len(params))
-        return PeriodState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
+        return AmplifiedScaffoldState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
-    def memory_means(self, state: PeriodState) -> dict[str, Vector]:
+    def get_stored_vector_means(self, state: AmplifiedScaffoldState) -> dict[str, Vector]:
         """Return the server's control variate for the next period: the mean of the clients' running mean gradients."""
         return {"next": state.next_mean}
 
-    def regrouped(self, state: PeriodState, audit: Callable[[str, Vector], Vector]) -> PeriodState:
+    def update_after_reclustering(
+        self, state: AmplifiedScaffoldState, sum_stored: Callable[[str, Vector], Vector]
+    ) -> AmplifiedScaffoldState:
         """Recompute the server's control variate from those of the clients, after clients moved between clusters."""
         weights, participated = state.population.weights, state.visits > 0
         # As in `_get_control_variates`, a client that has not participated in this period has its c_i in `next`.
-        return replace(state, mean=audit("control", weights * participated) + audit("next", weights * ~participated))
+        return replace(
+            state, mean=sum_stored("control", weights * participated) + sum_stored("next", weights * ~participated)
+        )
 
-    def order(self, state: PeriodState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: AmplifiedScaffoldState, cohort: Cohort) -> ClientInstructions:
         """Send the server's control variate, and each client's number of participations in this period."""
-        return Order({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
+        return ClientInstructions({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
-    def ask(self, state: PeriodState, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: AmplifiedScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the changes in the participants' control variates for the next period."""
         weights = state.population.weights[cohort.clients]
         # c must be the mean of the memories as they are stored, after rounding.
         return {"gain": LinearSum(weights, -weights, stored=True, of="next")}
 
     def step(
-        self, state: PeriodState, cohort: Cohort, sums: Sums, update: Vector | None
-    ) -> tuple[PeriodState, Vector | None]:
+        self, state: AmplifiedScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[AmplifiedScaffoldState, Vector | None]:
         """At the end of a period, amplify the period's total update and refresh the server's control variate."""
         visits, next_mean = state.visits.copy(), state.next_mean + sums["gain"]
         visits[cohort.clients] += 1
@@ -145,4 +149,4 @@ class AmplifiedScaffold(Correction[PeriodState]):
             # A period can end in an empty round. If nothing moved in the whole period, there is no update.
             update = (0.0 if update is None else update) + (self.factor - 1.0) * period_update
         zero = np.zeros_like(period_update)
-        return PeriodState(next_mean, next_mean, zero, np.zeros_like(visits), state.population), update
+        return AmplifiedScaffoldState(next_mean, next_mean, zero, np.zeros_like(visits), state.population), update

@@ -28,7 +28,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 
@@ -55,8 +55,8 @@ class FedADMM(Correction[FedAdmmState]):
     """
 
     linear: ClassVar[bool] = False
-    memories: ClassVar[tuple[str, ...]] = ("augmented", "dual")
-    one_model: ClassVar[str] = (
+    stored_vectors: ClassVar[tuple[str, ...]] = ("augmented", "dual")
+    single_model_reason: ClassVar[str] = (
         "its updates add up each client's changes over time, and another cluster's model has not received the "
         "earlier ones"
     )
@@ -65,26 +65,26 @@ class FedADMM(Correction[FedAdmmState]):
     rho: Annotated[float, Gt(0)] = 1.0
     """The strength of the proximal term, and the step size of the dual variable."""
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Add each client's dual variable to its gradients."""
-        return Given(shift=lane.own["dual"])
+        return TrainingAdjustments(shift=lane.stored["dual"])
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store each client's new dual variable, and its augmented model: local model + dual variable / rho."""
-        dual = lane.own["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
+        dual = lane.stored["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
-    def known(self, lane: Before) -> Mapping[str, Rows]:
+    def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
         """Return the vectors against which uploads are compressed. For a new client, that is the global model."""
-        return {**lane.own, "augmented": np.where(lane.seen[:, None], lane.own["augmented"], lane.params)}
+        return {**lane.stored, "augmented": np.where(lane.has_stored[:, None], lane.stored["augmented"], lane.params)}
 
     def start(self, params: Parameters, population: Population) -> FedAdmmState:
         """Start with every local model at the initial model, and every dual variable at 0."""
         return FedAdmmState(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
 
-    def order(self, state: FedAdmmState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: FedAdmmState, cohort: Cohort) -> ClientInstructions:
         """Tell the clients to add the proximal term rho * (local model - global model) to every gradient."""
-        return Order(pull=self.rho)
+        return ClientInstructions(proximal_mu=self.rho)
 
     def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sums of the changes in the clients' augmented models, and of their plain updates."""

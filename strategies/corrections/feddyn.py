@@ -31,9 +31,9 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, Parameters, Population
-from fedsim.core.sums import LOST, LinearSum, Sums, Vector
+from fedsim.core.sums import ROUNDING_ERROR_PREFIX, LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)
@@ -56,41 +56,41 @@ class FedDyn(Correction[FedDynState]):
     """
 
     linear: ClassVar[bool] = False
-    memories: ClassVar[tuple[str, ...]] = ("gradient",)
+    stored_vectors: ClassVar[tuple[str, ...]] = ("gradient",)
 
-    off: ClassVar[str] = "alpha"
+    strength_option: ClassVar[str] = "alpha"
     name: Literal["feddyn"] = "feddyn"
     alpha: Annotated[float, Ge(0)] = 1.0
     """The strength of the proximal and linear terms; 0 turns the correction off."""
 
-    def exact(self) -> bool:
+    def converges_to_optimum(self) -> bool:
         """Return True for alpha > 0: the method then converges to the optimum on quadratics."""
         return self.alpha > 0.0
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Subtract each client's stored gradient from its gradients, which is FedDyn's linear regularization term."""
-        return Given(shift=-lane.own["gradient"])
+        return TrainingAdjustments(shift=-lane.stored["gradient"])
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Update each client's stored gradient by subtracting alpha times its model update."""
-        return {"gradient": lane.own["gradient"] - self.alpha * trained.delta}
+        return {"gradient": lane.stored["gradient"] - self.alpha * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> FedDynState:
         """Return FedDyn's initial server state, a vector of zeros."""
         return FedDynState(np.zeros(len(params)), population)
 
-    def memory_means(self, state: FedDynState) -> dict[str, Vector]:
+    def get_stored_vector_means(self, state: FedDynState) -> dict[str, Vector]:
         """Return the server state h, which is the weighted mean of the clients' stored gradients."""
         return {"gradient": state.h}
 
-    def order(self, state: FedDynState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: FedDynState, cohort: Cohort) -> ClientInstructions:
         """Tell the clients to add the proximal term alpha * (local model - global model) to every gradient."""
-        return Order(pull=self.alpha)
+        return ClientInstructions(proximal_mu=self.alpha)
 
     def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the clients' updates, and the rounding error of their stored gradients."""
         weights = state.population.weights[cohort.clients]
-        return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{LOST}gradient")}
+        return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{ROUNDING_ERROR_PREFIX}gradient")}
 
     def step(
         self, state: FedDynState, cohort: Cohort, sums: Sums, update: Vector | None

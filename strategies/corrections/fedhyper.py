@@ -40,17 +40,17 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core.client_hooks import Before, Given, Order, Pace
-from fedsim.core.config.plain import LATER
-from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.client_hooks import AdaptiveLrSettings, ClientInstructions, HookInputs, TrainingAdjustments
+from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import Sums, Vector
-from fedsim.optimizers.pacing import AuthorsPace
+from fedsim.optimizers.pacing import MultiplicativeLrSettings
 
 AUTHORS_BOUND = 10.0
 
 
 @dataclass(frozen=True)
-class StartingRate:
+class ClientLrState:
     """FedHyper's factor on the clients' learning rate, and the previous aggregated update (at first zeros)."""
 
     rate: float
@@ -58,36 +58,36 @@ class StartingRate:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedHyper(Correction[StartingRate]):
+class FedHyper(Correction[ClientLrState]):
     """FedHyper: raise the clients' learning rate while successive updates agree (Wang et al. 2024).
 
     >>> rule, population = FedHyper(bound=3.0), Population(np.ones(1, np.int64), np.ones(1))
     >>> state, cohort = rule.start(np.zeros(1, np.float32), population), Cohort(1, np.array([0]))
     >>> state, _ = rule.step(state, cohort, {}, np.array([2.0]))
     >>> state, update = rule.step(state, cohort, {}, np.array([0.5]))
-    >>> rule.order(state, cohort).rate, update.tolist()
+    >>> rule.build_instructions(state, cohort).rate, update.tolist()
     (2.0, [0.5])
     """
 
     name: Literal["fedhyper"] = "fedhyper"
     bound: Annotated[float, Ge(1)] = 3.0
     """The learning rate factor stays between 1/bound and bound. The authors' step rule always uses 10."""
-    form: Literal["sl", "cl", "both"] = field(default="sl", metadata=LATER)
+    form: Literal["sl", "cl", "both"] = field(default="sl", metadata=ADDED_LATER)
     """Adapt the learning rate once per round (sl), after each local step (cl), or both."""
-    epsilon: Annotated[float, Ge(0), Le(1)] | None = field(default=None, metadata=LATER)
+    epsilon: Annotated[float, Ge(0), Le(1)] | None = field(default=None, metadata=ADDED_LATER)
     """Weight of the server's last update in the step rule. The default is 0.2 for additive and 0.1 for authors."""
-    step_rule: Literal["additive", "authors"] = field(default="additive", metadata=LATER)
+    step_rule: Literal["additive", "authors"] = field(default="additive", metadata=ADDED_LATER)
     """The per-step scheduler: fedsim's additive variant, or the multiplicative rule of the authors' code."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject options of the per-step scheduler if that scheduler is off."""
         for key, given in (("epsilon", self.epsilon is not None), ("step_rule", self.step_rule != "additive")):
             if given and self.form == "sl":
                 yield key, "only applies to the per-step scheduler; set form: cl or form: both"
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Reject `memory.of: gradient`, because its rescaling of stored updates ignores FedHyper's learning rate."""
-        if setting.rule.remembers and (setting.memory.of or setting.rule.memory_of) == "gradient":
+        if setting.rule.stores_updates and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
                 "the value `gradient` rescales stored updates by client.schedule only, but fedhyper also changes the "
                 "learning rate"
@@ -95,16 +95,20 @@ class FedHyper(Correction[StartingRate]):
             yield "memory.of", f"{text}; set memory.of: update"
 
     @property
-    def idle(self) -> bool:
+    def has_no_hooks(self) -> bool:
         """Whether the learning rate adapts only between rounds, so that the client hooks can be skipped."""
         return self.form == "sl"  # The server sends the factor, so clients can use the fast default training step.
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Make the clients adapt their learning rate after every local step."""
         if self.step_rule == "additive":
-            return Given(pace=Pace(self.bound, self._epsilon, lane.shared.get("last")))
-        size = float(lane.numbers["cohort size"].max(initial=1.0))  # the same for every client
-        return Given(pace=AuthorsPace(AUTHORS_BOUND, self._epsilon / size, lane.shared["last"]))
+            return TrainingAdjustments(
+                adaptive_lr=AdaptiveLrSettings(self.bound, self._epsilon, lane.shared.get("last"))
+            )
+        size = float(lane.per_client["cohort size"].max(initial=1.0))  # the same for every client
+        return TrainingAdjustments(
+            adaptive_lr=MultiplicativeLrSettings(AUTHORS_BOUND, self._epsilon / size, lane.shared["last"])
+        )
 
     @property
     def _epsilon(self) -> float:
@@ -112,26 +116,26 @@ class FedHyper(Correction[StartingRate]):
             return self.epsilon
         return 0.2 if self.step_rule == "additive" else 0.1
 
-    def start(self, params: Parameters, population: Population) -> StartingRate:
+    def start(self, params: Parameters, population: Population) -> ClientLrState:
         """Return the initial state, with a learning rate factor of 1 and no previous update."""
-        return StartingRate(1.0, np.zeros(len(params)))
+        return ClientLrState(1.0, np.zeros(len(params)))
 
-    def order(self, state: StartingRate, cohort: Cohort) -> Order:
+    def build_instructions(self, state: ClientLrState, cohort: Cohort) -> ClientInstructions:
         """Send the learning rate factor, and the server's previous update if the step rule uses it."""
         if self.step_rule == "authors":
             sizes = np.full(len(cohort), float(len(cohort)))
-            return Order({"last": state.last}, {"cohort size": sizes}, rate=state.rate)
+            return ClientInstructions({"last": state.last}, {"cohort size": sizes}, lr_factor=state.rate)
         needed = self.form != "sl" and self._epsilon > 0
-        return Order({"last": state.last} if needed else {}, rate=state.rate)
+        return ClientInstructions({"last": state.last} if needed else {}, lr_factor=state.rate)
 
     def step(
-        self, state: StartingRate, cohort: Cohort, sums: Sums, update: Vector | None
-    ) -> tuple[StartingRate, Vector | None]:
+        self, state: ClientLrState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[ClientLrState, Vector | None]:
         """Add the inner product of this update and the previous one to the learning rate factor. Keep the update."""
         if len(cohort) == 0 or update is None:
             return state, update
         if self.form == "cl":
-            return StartingRate(state.rate, update), update  # CL only needs v_{t-1}
+            return ClientLrState(state.rate, update), update  # CL only needs v_{t-1}
         agreement = np.sum(update * state.last)  # not @, whose rounding depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
-        return StartingRate(rate, update), update
+        return ClientLrState(rate, update), update

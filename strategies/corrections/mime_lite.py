@@ -26,14 +26,14 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Lt
 
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd
 
 
 @dataclass(frozen=True)
-class Momentum:
+class MimeLiteState:
     """MimeLite's server state: the momentum that clients apply in every local step."""
 
     mean: Vector
@@ -41,7 +41,7 @@ class Momentum:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MimeLite(Correction[Momentum]):
+class MimeLite(Correction[MimeLiteState]):
     """MimeLite: apply the server's fixed momentum in every local step (Karimireddy et al. 2021).
 
     >>> rule = MimeLite(beta=0.5)
@@ -50,43 +50,45 @@ class MimeLite(Correction[Momentum]):
     [4.0]
     """
 
-    gradients: ClassVar[bool] = True
+    needs_full_gradient: ClassVar[bool] = True
 
-    off: ClassVar[str] = "beta"
+    strength_option: ClassVar[str] = "beta"
     name: Literal["mime-lite"] = "mime-lite"
     beta: Annotated[float, Ge(0), Lt(1)] = 0.9
     """The weight of the server's momentum in each local step; 0 turns the correction off."""
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Require SGD, because an adaptive optimizer would undo MimeLite's scaling of the gradient by 1 - beta."""
         yield from check_optimizer_is_sgd(setting, self.name, "adds the server's momentum to SGD steps")
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Add the server's momentum m, scaled by beta / (1 - beta), to every gradient."""
         shift = self.beta / (1.0 - self.beta) * lane.shared["m"]
-        return Given(shift=np.broadcast_to(shift, (len(lane.seen), len(shift))))  # (C, d), without copying
+        return TrainingAdjustments(
+            shift=np.broadcast_to(shift, (len(lane.has_stored), len(shift)))
+        )  # (C, d), without copying
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Return the full-batch gradient at the global model, which the client sends to the server."""
         assert lane.gradient is not None, "the full-batch gradient was requested but not computed"
         return {"gradient": lane.gradient}
 
-    def start(self, params: Parameters, population: Population) -> Momentum:
+    def start(self, params: Parameters, population: Population) -> MimeLiteState:
         """Start with zero server momentum."""
-        return Momentum(np.zeros(len(params)), population)
+        return MimeLiteState(np.zeros(len(params)), population)
 
-    def order(self, state: Momentum, cohort: Cohort) -> Order:
+    def build_instructions(self, state: MimeLiteState, cohort: Cohort) -> ClientInstructions:
         """Send the server's momentum, and multiply the learning rate by 1 - beta."""
-        # `begin` divides its shift by the same factor, so the step contains beta m.
-        return Order(shared={"m": state.mean}, rate=1.0 - self.beta)
+        # `before_training` divides its shift by the same factor, so the step contains beta m.
+        return ClientInstructions(shared={"m": state.mean}, lr_factor=1.0 - self.beta)
 
-    def ask(self, state: Momentum, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: MimeLiteState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the participants' full-batch gradients at the global model."""
         return {"gradient": LinearSum(state.population.weights[cohort.clients], of="gradient")}
 
     def step(
-        self, state: Momentum, cohort: Cohort, sums: Sums, update: Vector | None
-    ) -> tuple[Momentum, Vector | None]:
+        self, state: MimeLiteState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[MimeLiteState, Vector | None]:
         """Update the server's momentum with the mean gradient. Return the update unchanged."""
         if len(cohort) == 0:
             return state, update

@@ -25,7 +25,7 @@ WRAPPED_METHODS = (
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
     cls = check_subclass(extension_point, plugin_ref, Correction, "a correction must define start and step")
-    return build_plugin_config(extension_point, plugin_ref, "name", cls, guard=WRAPPED_METHODS)
+    return build_plugin_config(extension_point, plugin_ref, "name", cls, wrapped_methods=WRAPPED_METHODS)
 
 
 EXTENSION_POINT = ExtensionPoint(

@@ -28,8 +28,8 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import rng
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import Sums, Vector
 
@@ -46,21 +46,23 @@ class ScaffnewState:
 class Scaffnew(Correction[ScaffnewState]):
     """Scaffnew: take local steps with control variates, and average with probability p (Mishchenko et al. 2022).
 
-    >>> lane = Before(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
+    >>> lane = HookInputs(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
     ...               np.array([True]), {}, {"met": np.ones(1)}, 0.1)
-    >>> np.round(Scaffnew(probability=0.5).begin(lane).shift, 6).tolist()
+    >>> np.round(Scaffnew(probability=0.5).before_training(lane).shift, 6).tolist()
     [[-4.3]]
     """
 
-    memories: ClassVar[tuple[str, ...]] = ("control", "local")
-    one_model: ClassVar[str] = "its control variates sum to zero over all clients, but not over a cluster"
-    everybody: ClassVar[str] = "its control variates only sum to zero if the model is always the mean of all clients"
+    stored_vectors: ClassVar[tuple[str, ...]] = ("control", "local")
+    single_model_reason: ClassVar[str] = "its control variates sum to zero over all clients, but not over a cluster"
+    full_participation_reason: ClassVar[str] = (
+        "its control variates only sum to zero if the model is always the mean of all clients"
+    )
 
     name: Literal["scaffnew"] = "scaffnew"
     probability: Annotated[float, Gt(0), Le(1)] = 0.5
     """p, the probability that the models are averaged after a step."""
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Require one plain SGD step per round, and float32 storage for the clients' own models."""
         work = setting.client
         if work.local_steps != 1:
@@ -68,27 +70,29 @@ class Scaffnew(Correction[ScaffnewState]):
                 "client.local_steps",
                 "scaffnew decides after every step whether to average the models; set local_steps: 1",
             )
-        if work.optimizer != "sgd" or work.momentum or not work.constant_rate:
+        if work.optimizer != "sgd" or work.momentum or not work.has_constant_lr:
             yield "client", "scaffnew needs plain SGD, without momentum and with a constant learning rate"
         if setting.memory.dtype != "float32":
             yield "memory.dtype", f"scaffnew stores the clients' models and needs float32, got {setting.memory.dtype}"
 
-    def _get_control_variates(self, lane: Before) -> Rows:
+    def _get_control_variates(self, lane: HookInputs) -> Rows:
         """Return the clients' control variates, updated if the models were averaged in the last round."""
         # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
-        control, scale = lane.own["control"], self.probability / lane.rate if lane.rate else 0.0
-        renewed = lane.seen & (lane.numbers["met"] > 0)  # one round late, because the client only now receives x
+        control, scale = lane.stored["control"], self.probability / lane.lr if lane.lr else 0.0
+        renewed = lane.has_stored & (
+            lane.per_client["met"] > 0
+        )  # one round late, because the client only now receives x
         # h_i + (p / lr) (x - x^_i)
-        return np.where(renewed[:, None], control + scale * (lane.params - lane.own["local"]), control)
+        return np.where(renewed[:, None], control + scale * (lane.params - lane.stored["local"]), control)
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Subtract the control variate from the gradients. Clients start from their own model unless just averaged."""
-        starts_locally = lane.seen & (lane.numbers["met"] == 0)
+        starts_locally = lane.has_stored & (lane.per_client["met"] == 0)
         # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
-        start = np.where(starts_locally[:, None], lane.own["local"], lane.params) if starts_locally.any() else None
-        return Given(shift=-self._get_control_variates(lane), start=start)
+        start = np.where(starts_locally[:, None], lane.stored["local"], lane.params) if starts_locally.any() else None
+        return TrainingAdjustments(shift=-self._get_control_variates(lane), start=start)
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the client's control variate and its local model."""
         return {"control": self._get_control_variates(lane), "local": lane.params + trained.delta}
 
@@ -97,14 +101,16 @@ class Scaffnew(Correction[ScaffnewState]):
         return ScaffnewState(True, population)
 
     def _communicates(self, state: ScaffnewState, round: int) -> bool:
-        # The draw depends only on the seed and the round, because `order` and `step` must get the same result.
-        return bool(rng.uniforms(rng.digest(state.population.seed, "scaffnew", round), 0) < self.probability)
+        # The draw depends only on the seed and the round, because `build_instructions` and `step` must get the same result.
+        return bool(rng.draw_uniforms(rng.derive_key(state.population.seed, "scaffnew", round), 0) < self.probability)
 
-    def order(self, state: ScaffnewState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: ScaffnewState, cohort: Cohort) -> ClientInstructions:
         """Tell the clients whether their models were just averaged, and whether this round skips communication."""
         communicated = np.full(len(cohort), float(state.communicated))
         # In a round without communication, the sums are computed only for evaluation.
-        return Order(numbers={"met": communicated}, silent=not self._communicates(state, cohort.round))
+        return ClientInstructions(
+            per_client={"met": communicated}, skips_communication=not self._communicates(state, cohort.round)
+        )
 
     def step(
         self, state: ScaffnewState, cohort: Cohort, sums: Sums, update: Vector | None

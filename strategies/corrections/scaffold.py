@@ -29,8 +29,8 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
+from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
+from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 
 
@@ -46,53 +46,53 @@ class ScaffoldState:
 class Scaffold(Correction[ScaffoldState]):
     """SCAFFOLD: correct client drift with control variates (Karimireddy et al. 2020).
 
-    >>> lane = Before(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
-    >>> Scaffold().begin(lane).shift.tolist()
+    >>> lane = HookInputs(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
+    >>> Scaffold().before_training(lane).shift.tolist()
     [[-2.0]]
-    >>> Scaffold().remember(lane, Trained(np.array([[-4.0]]), np.array([2]), np.array([1.0])))["control"].tolist()
+    >>> Scaffold().after_training(lane, TrainedClients(np.array([[-4.0]]), np.array([2]), np.array([1.0])))["control"].tolist()
     [[6.0]]
     """
 
-    memories: ClassVar[tuple[str, ...]] = ("control",)
+    stored_vectors: ClassVar[tuple[str, ...]] = ("control",)
 
-    off: ClassVar[str] = "strength"
+    strength_option: ClassVar[str] = "strength"
     name: Literal["scaffold"] = "scaffold"
     strength: Annotated[float, Ge(0)] = 1.0
     """The factor on c - c_i in every gradient; 0 turns the correction off."""
 
-    def exact(self) -> bool:
+    def converges_to_optimum(self) -> bool:
         """Return True at full strength: the method then converges to the optimum on quadratics."""
         return self.strength == 1.0
 
-    def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
         """Require SGD, because the control variates are computed from the SGD update."""
         yield from check_optimizer_is_sgd(setting, self.name)
 
-    def _compute_gradient_shift(self, lane: Before) -> Rows:
-        shift: Rows = lane.shared["c"] - lane.own["control"]
+    def _compute_gradient_shift(self, lane: HookInputs) -> Rows:
+        shift: Rows = lane.shared["c"] - lane.stored["control"]
         return shift if self.strength == 1.0 else self.strength * shift  # saves a pass over (C, d)
 
-    def begin(self, lane: Before) -> Given:
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
         """Add the server's minus the client's control variate, c - c_i, to every gradient."""
-        return Given(shift=self._compute_gradient_shift(lane))
+        return TrainingAdjustments(shift=self._compute_gradient_shift(lane))
 
-    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+    def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
         """Store the client's new control variate, the mean of its uncorrected gradients."""
         # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
         shift = self._compute_gradient_shift(lane) if trained.shift is None else trained.shift
-        return {"control": compute_mean_gradients(trained, shift, lane.own["control"])}
+        return {"control": compute_mean_gradients(trained, shift, lane.stored["control"])}
 
     def start(self, params: Parameters, population: Population) -> ScaffoldState:
         """Start with the server's control variate at zero."""
         return ScaffoldState(np.zeros(len(params)), population)
 
-    def memory_means(self, state: ScaffoldState) -> dict[str, Vector]:
+    def get_stored_vector_means(self, state: ScaffoldState) -> dict[str, Vector]:
         """Return the server's control variate, which is the weighted mean of the clients' control variates."""
         return {"control": state.mean}
 
-    def order(self, state: ScaffoldState, cohort: Cohort) -> Order:
+    def build_instructions(self, state: ScaffoldState, cohort: Cohort) -> ClientInstructions:
         """Send the server's control variate to the clients."""
-        return Order(shared={"c": state.mean})
+        return ClientInstructions(shared={"c": state.mean})
 
     def ask(self, state: ScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the changes of the participants' control variates."""
@@ -108,20 +108,20 @@ class Scaffold(Correction[ScaffoldState]):
 
 
 def check_optimizer_is_sgd(
-    setting: Setting, name: str, reason: str = "computes gradients from the SGD update, as delta / (K lr)"
+    setting: CorrectionContext, name: str, reason: str = "computes gradients from the SGD update, as delta / (K lr)"
 ) -> Iterator[tuple[str, str]]:
     """Yield an error unless the client optimizer is SGD. `reason` says why the correction `name` needs SGD."""
     if setting.client.optimizer != "sgd":
         yield "client.optimizer", f"{name} {reason}, so it needs sgd; got {setting.client.optimizer}"
 
 
-def compute_mean_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
+def compute_mean_gradients(trained: TrainedClients, shift: Rows, otherwise: Rows) -> Rows:
     """Recover each client's mean gradient over its local steps from its update, without the drift correction.
 
     The result (C, d) is -delta / effective_lr - shift, where `shift` is the correction that was added to the gradients.
     Clients that took no step, or had a learning rate of 0, get their row of `otherwise`.
     """
-    lr: Any = trained.way[:, None]
+    lr: Any = trained.effective_lr[:, None]
     moved = lr > 0  # (C, 1); a client that did not move reveals no gradient
     all_moved = moved.all()
     inverse = -1.0 / lr if all_moved else np.divide(-1.0, lr, out=np.zeros(lr.shape), where=moved)

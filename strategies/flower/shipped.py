@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from flwr.serverapp import strategy as flower_strategies
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
 
-ALONE: Mapping[str, Any] = {
+DEFAULT_OPTIONS: Mapping[str, Any] = {
     "fraction_train": 1.0,
     "fraction_evaluate": 0.0,
     "min_train_nodes": 1,
@@ -49,7 +49,7 @@ class StockConfig(FlowerStrategyChoice, Protocol):
         """The Flower strategy inside a wrapper strategy, if the scenario names one."""
 
     @property
-    def inside(self) -> FlowerStrategyChoice:
+    def inner_or_default(self) -> FlowerStrategyChoice:
         """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
 
 
@@ -77,22 +77,22 @@ def build_strategy(config: StockConfig) -> FlowerStrategy:
     with _silence_flower_warnings():
         if not is_wrapper(config.flower):
             return _construct(config.flower, config.options)
-        inside = _construct(config.inside.flower, config.inside.options)
+        inside = _construct(config.inner_or_default.flower, config.inner_or_default.options)
         return _construct(config.flower, {INNER: inside, **config.options})
 
 
 def _construct(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
-    defaults = {key: value for key, value in ALONE.items() if key in _get_constructor_parameters(name)}
+    defaults = {key: value for key, value in DEFAULT_OPTIONS.items() if key in _get_constructor_parameters(name)}
     return _get_strategy_class(name)(**{**defaults, **options})
 
 
-def check_selection(config: StockConfig) -> Iterator[tuple[str, str]]:
+def find_strategy_problems(config: StockConfig) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
     problems = list(_check_options("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in problems)
     wrapper = known and is_wrapper(config.flower)
     if wrapper:
-        inner = config.inside
+        inner = config.inner_or_default
         problems += _check_options("inner.", inner.flower, inner.options)
         if inner.flower in list_strategy_names() and is_wrapper(inner.flower):
             problems.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))

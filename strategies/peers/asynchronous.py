@@ -21,7 +21,7 @@ Ticks = Annotated[int, Ge(0)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Constant:
+class ConstantDelay:
     """A gossip message delay that is the same for every message."""
 
     kind: Literal["constant"] = "constant"
@@ -34,7 +34,7 @@ class Constant:
 
 
 @dataclass(frozen=True, kw_only=True)
-class UniformWait:
+class UniformDelay:
     """A gossip message delay that is drawn uniformly from a range, separately for each message."""
 
     kind: Literal["uniform"] = "uniform"
@@ -43,43 +43,43 @@ class UniformWait:
     high: Ticks
     """Longest delay in ticks."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Check that the shortest delay is not larger than the longest."""
         if self.low > self.high:
             yield "high", f"must be at least low ({self.low}), got {self.high}"
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
         """Draw the delay in ticks of each gossip message that is sent in a round."""
-        uniform = rng.uniforms(rng.digest(seed, "gossip.delay", round), senders, receivers)
+        uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.delay", round), senders, receivers)
         return self.low + np.floor(uniform * (self.high - self.low + 1)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Asynchronous:
+class AsynchronousGossip:
     """Asynchronous gossip: clients train and average at their own pace. One round of the scenario is one tick."""
 
     interval: Annotated[tuple[Annotated[int, Ge(1)], ...], Len(2, 2)] = (1, 1)
     """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
     buffer: Annotated[int, Ge(1)] = 1
     """A client merges when it has received this many models."""
-    delay: Annotated[Constant | UniformWait, Tagged("kind")] = field(default_factory=Constant)
+    delay: Annotated[ConstantDelay | UniformDelay, Tagged("kind")] = field(default_factory=ConstantDelay)
     """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Check that the lower end of `interval` is not larger than the upper end."""
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
-    def clocks(self, seed: int, num_clients: int) -> ClientClocks:
+    def create_clocks(self, seed: int, num_clients: int) -> ClientClocks:
         """Draw the tick at which each client first trains."""
         # All clocks are due at tick 0, which draws their first interval.
         return self._advance_clocks(
             seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
         )
 
-    def advance(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
+    def advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
         """Return the clients' next training times after a tick, and the clients that were due to train in that tick.
 
         A client that is due but absent skips this training.
@@ -89,7 +89,7 @@ class Asynchronous:
     def _advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
         clients = np.arange(len(clocks.due))
         # The draw depends on the client's number of earlier intervals, so it does not change while the client waits.
-        uniform = rng.uniforms(rng.digest(seed, "gossip.interval"), clients, clocks.turns)
+        uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.interval"), clients, clocks.turns)
         low, high = self.interval
         wait = low + np.floor(uniform * (high - low + 1)).astype(np.int64)
         is_due = clocks.due == tick

@@ -21,8 +21,8 @@ import numpy.typing as npt
 
 from fedsim.core.contracts import Ids, Vector
 
-Law = Literal["metropolis", "uniform"]
-Target = Literal["all", "neighbours", "self"]
+MixingMethod = Literal["metropolis", "uniform"]
+VarianceTarget = Literal["all", "neighbours", "self"]
 DENSE = 256
 """Up to this many clients, the spectral gap uses a full eigendecomposition. Larger graphs use power iteration."""
 ITERATIONS = 300
@@ -98,9 +98,9 @@ def build_mixing_rows(
     out_degrees: Ids,
     now: int,
     *,
-    law: Law = "metropolis",
+    method: MixingMethod = "metropolis",
     self_weight: float | None = None,
-    target: Target = "all",
+    target: VarianceTarget = "all",
 ) -> MixingRows:
     """Build a round's gossip mixing matrix from the K models that clients have received, given in any order.
 
@@ -115,8 +115,8 @@ def build_mixing_rows(
         weights = (1.0 - self_weight) / num_received
         own = np.full(len(clients), float(self_weight))
     else:
-        weights = 1.0 / (np.maximum(num_received, out_degrees if law == "metropolis" else 0) + 1.0)
-        own = 1.0 - np.bincount(row_indices, weights, len(clients)) if law == "metropolis" else 1.0 / (counts + 1.0)
+        weights = 1.0 / (np.maximum(num_received, out_degrees if method == "metropolis" else 0) + 1.0)
+        own = 1.0 - np.bincount(row_indices, weights, len(clients)) if method == "metropolis" else 1.0 / (counts + 1.0)
     row_clients = np.concatenate([receivers, clients])
     column_clients = np.concatenate([senders, clients])
     sent_rounds = np.concatenate([sent, np.full(len(clients), now)])
@@ -131,7 +131,7 @@ def build_mixing_rows(
     return rows if target == "all" else _set_target_weights(rows, target)
 
 
-def _set_target_weights(rows: MixingRows, target: Target) -> MixingRows:
+def _set_target_weights(rows: MixingRows, target: VarianceTarget) -> MixingRows:
     """Choose whose variance the variance correction restores: each client's own, or the mean of its neighbors'."""
     is_own = rows.receivers == rows.senders
     if target == "self":
@@ -145,7 +145,7 @@ def _set_target_weights(rows: MixingRows, target: Target) -> MixingRows:
     return replace(rows, targets=targets)
 
 
-def spectral_gap(window: Sequence[MixingRows], num_clients: int) -> float:
+def compute_spectral_gap(window: Sequence[MixingRows], num_clients: int) -> float:
     """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
 
     lambda_2 is the eigenvalue with the second largest modulus; the largest is the eigenvalue 1 of the constant vector.

@@ -27,7 +27,7 @@ from fedsim.strategies.shorthands.base import CorrectedFedAvg
 class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
     """Amplified SCAFFOLD: FedAvg with periodic control variates and amplified updates (Crawshaw & Liu 2024).
 
-    >>> AmplifiedScaffoldFedAvg(period=4, factor=1.5).corrected_by()
+    >>> AmplifiedScaffoldFedAvg(period=4, factor=1.5).get_correction()
     AmplifiedScaffold(name='amplified_scaffold', period=4, factor=1.5)
     """
 
@@ -39,6 +39,6 @@ class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
     factor: Annotated[float, Ge(0)] = 1.0
     """gamma, the factor by which a period's total update is amplified at its end."""
 
-    def corrected_by(self) -> AmplifiedScaffold:
+    def get_correction(self) -> AmplifiedScaffold:
         """Return the Amplified SCAFFOLD correction with this strategy's options."""
         return AmplifiedScaffold(period=self.period, factor=self.factor)

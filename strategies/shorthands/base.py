@@ -38,7 +38,7 @@ class Shorthand(Rule[InverseProbabilities]):
 class FedOpt(Shorthand):
     """FedAvg with a fixed kind of server optimizer, which a subclass gives as the default of `server_optimizer`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject a `server_optimizer` of another kind than the strategy's name implies, such as yogi in `fedadam`."""
         default = type(self).server_optimizer
         if not isinstance(self.server_optimizer, type(default)):
@@ -54,10 +54,10 @@ class CorrectedFedAvg(Shorthand):
     """Base class of strategies such as `scaffold`, which are FedAvg with a built-in client drift correction."""
 
     @abstractmethod
-    def corrected_by(self) -> Correction:
+    def get_correction(self) -> Correction:
         """Return the client drift correction, built from this strategy's options."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject the `correction` key, because this strategy already includes a drift correction."""
         if self.correction is not None:
             yield (

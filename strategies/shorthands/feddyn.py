@@ -25,7 +25,7 @@ from fedsim.strategies.shorthands.base import CorrectedFedAvg
 class FedDynFedAvg(CorrectedFedAvg):
     """FedDyn: FedAvg with dynamic regularization (Acar et al. 2021).
 
-    >>> FedDynFedAvg(alpha=0.5).corrected_by()
+    >>> FedDynFedAvg(alpha=0.5).get_correction()
     FedDyn(name='feddyn', alpha=0.5)
     """
 
@@ -35,6 +35,6 @@ class FedDynFedAvg(CorrectedFedAvg):
     alpha: Annotated[float, Ge(0)] = 1.0
     """The strength of the proximal and linear terms; 0 gives FedAvg."""
 
-    def corrected_by(self) -> FedDyn:
+    def get_correction(self) -> FedDyn:
         """Return the FedDyn correction with this strategy's options."""
         return FedDyn(alpha=self.alpha)

@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge
 
-from fedsim.core.contracts import Cohort, Order
+from fedsim.core.contracts import ClientInstructions, Cohort
 from fedsim.strategies.inverse import InverseProbabilities
 from fedsim.strategies.shorthands.base import Shorthand
 
@@ -29,7 +29,7 @@ from fedsim.strategies.shorthands.base import Shorthand
 class FedProx(Shorthand):
     """FedProx: FedAvg with a proximal term in the clients' objective (Li et al. 2020).
 
-    >>> FedProx(proximal_mu=0.1).order(None, None).pull
+    >>> FedProx(proximal_mu=0.1).build_instructions(None, None).proximal_mu
     0.1
     """
 
@@ -37,6 +37,6 @@ class FedProx(Shorthand):
     proximal_mu: Annotated[float, Ge(0)] = 0.01
     """Strength of the proximal term; 0 gives FedAvg."""
 
-    def order(self, state: InverseProbabilities, cohort: Cohort) -> Order:
+    def build_instructions(self, state: InverseProbabilities, cohort: Cohort) -> ClientInstructions:
         """Tell the clients to add the proximal term mu * (local model - global model) to every gradient."""
-        return Order(pull=self.proximal_mu)
+        return ClientInstructions(proximal_mu=self.proximal_mu)

@@ -27,7 +27,7 @@ from fedsim.strategies.shorthands.base import CorrectedFedAvg
 class ScaffnewFedAvg(CorrectedFedAvg):
     """Scaffnew: take one local step per round, and average with probability p (Mishchenko et al. 2022).
 
-    >>> ScaffnewFedAvg(probability=0.2).corrected_by()
+    >>> ScaffnewFedAvg(probability=0.2).get_correction()
     Scaffnew(name='scaffnew', probability=0.2)
     """
 
@@ -35,6 +35,6 @@ class ScaffnewFedAvg(CorrectedFedAvg):
     probability: Annotated[float, Gt(0), Le(1)] = 0.5
     """p, the probability that the models are averaged after a step."""
 
-    def corrected_by(self) -> Scaffnew:
+    def get_correction(self) -> Scaffnew:
         """Return the Scaffnew correction with this strategy's options."""
         return Scaffnew(probability=self.probability)

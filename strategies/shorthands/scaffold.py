@@ -26,7 +26,7 @@ from fedsim.strategies.shorthands.base import CorrectedFedAvg
 class ScaffoldFedAvg(CorrectedFedAvg):
     """SCAFFOLD: FedAvg with control variates that correct client drift (Karimireddy et al. 2020).
 
-    >>> ScaffoldFedAvg().corrected_by()
+    >>> ScaffoldFedAvg().get_correction()
     Scaffold(name='scaffold', strength=1.0)
     """
 
@@ -34,6 +34,6 @@ class ScaffoldFedAvg(CorrectedFedAvg):
     strength: Annotated[float, Ge(0)] = 1.0
     """The factor on c - c_i in every gradient; 0 gives FedAvg."""
 
-    def corrected_by(self) -> Scaffold:
+    def get_correction(self) -> Scaffold:
         """Return the SCAFFOLD correction with this strategy's options."""
         return Scaffold(strength=self.strength)

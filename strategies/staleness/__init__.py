@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.contracts import Ids, Vector
 
@@ -26,6 +26,6 @@ class StalenessWeight(ABC):
         """Return the weight of each update, given the number of server steps since its client received the model."""
 
 
-catalogue = lazy_catalogue(__name__, "kind")
-AnyStalenessWeight = Annotated[Any, OneOf("kind", catalogue, f"{__name__}.plugin:EXTENSION_POINT")]
+get_catalog = create_lazy_catalog(__name__, "kind")
+AnyStalenessWeight = Annotated[Any, OneOf("kind", get_catalog, f"{__name__}.plugin:EXTENSION_POINT")]
 """The type of a key that accepts any staleness weight, selected by `kind`."""

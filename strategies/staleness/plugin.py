@@ -20,7 +20,7 @@ from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.staleness import StalenessWeight
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function or class and return its config class for `staleness:`."""
     if isinstance(plugin_ref.target, type):
         cls = check_subclass(extension_point, plugin_ref, StalenessWeight, "a staleness weight must define compute")
@@ -62,5 +62,5 @@ EXTENSION_POINT = ExtensionPoint(
     "fedsim.staleness_weights",
     "a staleness weight: a function of the staleness that returns a number, or a frozen dataclass derived from "
     "fedsim.strategies.staleness.StalenessWeight, with compute",
-    config,
+    build_config_class,
 )

@@ -10,13 +10,13 @@ import fedsim
 from fedsim import strategies
 from fedsim.cli import main
 from fedsim.core import NonFiniteError, Rule
-from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.catalogue import create_lazy_catalog
 from tests import commands
 from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, read_results
 
 FULL = pytest.mark.full
 SMALL = {"data": {"dataset": "digits", "clients": 6}, "client": {"local_steps": 2, "batch_size": 8, "lr": 0.05}}
-METHODS = sorted(set(lazy_catalogue("fedsim.personal", "method")()) - {"fedbn"})
+METHODS = sorted(set(create_lazy_catalog("fedsim.personal", "method")()) - {"fedbn"})
 
 
 @pytest.mark.parametrize("method", [name if name == "fedper" else pytest.param(name, marks=FULL) for name in METHODS])
@@ -32,13 +32,13 @@ def test_personalization_matches_synchronous_run_and_resumes(method, tmp_path):
     assert (read_results(resumed), resumed.summary["final"]) == (read_results(whole), whole.summary["final"])
 
 
-RULES = [name for name, kind in strategies.catalogue().items() if issubclass(kind, Rule)]
+RULES = [name for name, kind in strategies.get_catalog().items() if issubclass(kind, Rule)]
 
 
 @FULL
 @pytest.mark.parametrize("name", sorted(set(RULES) - {"scaffnew", "fedawe", "fedpbc"}))
 def test_every_supported_rule_runs_without_running_mean_drift(name, tmp_path):
-    rule = strategies.catalogue()[name]()
+    rule = strategies.get_catalog()[name]()
     strategy = {"name": name} | ({"probabilities": "estimated"} if rule.needs_probabilities() else {})
     run = fedsim.run(ASYNCHRONOUS | {"strategy": strategy, "memory": {"audit": 4}}, out=tmp_path / "run")
     assert run.status == "completed"

@@ -11,8 +11,8 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.engine.experiment import build
-from fedsim.engine.run.run import execute
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.run import execute_run
 from tests.engine.matrix import full_except
 
 DIGITS = {
@@ -70,7 +70,7 @@ def read_results(run):
 )
 def test_zero_delay_equals_synchronous_training(synchronous, buffered, more, tmp_path):
     scenario = DIGITS | {"rounds": 4, "participation": {"kind": "uniform", "size": 14}} | more
-    process = build(read(scenario, {})).process
+    process = build_experiment(read(scenario, {})).process
     arrivals = [[[int(client), version] for client in process.cohort(version + 1)[::-1]] for version in range(4)]
     server = {"kind": "buffered", "buffer": 14, "arrivals": arrivals}
     expected = fedsim.run(scenario | {"strategy": {"name": synchronous}}, out=tmp_path / "rounds")
@@ -122,7 +122,7 @@ def test_resume_after_interrupt_gives_identical_results(case, tmp_path):
 
     scenario = ASYNCHRONOUS | CASES[case]
     with pytest.raises(KeyboardInterrupt):
-        execute(read(scenario, {}), out=tmp_path / "stopped", at=interrupt)
+        execute_run(read(scenario, {}), out=tmp_path / "stopped", on_phase=interrupt)
     assert read_results(fedsim.resume(tmp_path / "stopped")) == read_results(
         fedsim.run(scenario, out=tmp_path / "whole")
     )

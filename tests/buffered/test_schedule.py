@@ -12,7 +12,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.participation.buffered import simulated
 from fedsim.participation.buffered.jobs import hash_arrivals
 from fedsim.study.plan import estimate_run
@@ -34,7 +34,7 @@ def scenario(clients=3, *, server=None, **more):
 
 
 def steps(settings, count):
-    return list(islice(build(read(settings, {})).arrivals.steps(), count))
+    return list(islice(build_experiment(read(settings, {})).arrival_schedule.steps(), count))
 
 
 def pairs(settings, count):
@@ -59,7 +59,7 @@ def test_client_is_replaced_on_arrival_or_after_step():
 def test_only_idle_available_clients_start_and_concurrency_stays_full():
     settings = scenario(12, server={"buffer": 2, "concurrency": 5, "round_s": 0.7}, devices=LOGNORMAL)
     settings |= {"participation": {"kind": "bernoulli", "probabilities": 0.3}, "faults": {"crash": 0.2}}
-    process, found = build(read(settings, {})).process, steps(settings, 100)
+    process, found = build_experiment(read(settings, {})).process, steps(settings, 100)
     jobs = [job for step in found for job in step.dispatched]
     for job in jobs:
         assert job.client in process.cohort(int(job.start_s / 0.7 + 1e-9) + 1)
@@ -124,12 +124,12 @@ def test_saved_and_listed_schedules_reproduce_run(tmp_path, capsys):
         assert replayed.summary[key] == timed.summary[key]
     for name in ("virtual_s", "num_lost", "num_late", "bytes_down"):
         assert metric(replayed, name) == metric(timed, name)
-    listed = build(
+    listed = build_experiment(
         read(settings | {"server": {"kind": "buffered", "arrivals": pairs(tmp_path / "timed.yaml", 15)}}, {})
     )
-    assert hash_arrivals(listed.arrivals, 15).hexdigest() == timed.summary["schedule_hash"]
+    assert hash_arrivals(listed.arrival_schedule, 15).hexdigest() == timed.summary["schedule_hash"]
     with pytest.raises(ScenarioError, match="rounds"):
-        build(read(settings | {"server": server, "rounds": 16}, {}))
+        build_experiment(read(settings | {"server": server, "rounds": 16}, {}))
 
 
 @pytest.mark.parametrize("damage", ["client", "version", "step_s", "truncated", "absent", "population"])
@@ -150,7 +150,7 @@ def test_damaged_schedule_file_is_rejected(damage, tmp_path):
     elif damage == "absent":
         file.unlink()
     with pytest.raises(ScenarioError, match=r"server\.file"):
-        build(read(scenario(4 if damage == "population" else 3, server={"file": str(file)}), {}))
+        build_experiment(read(scenario(4 if damage == "population" else 3, server={"file": str(file)}), {}))
 
 
 IMPOSSIBLE = [
@@ -178,7 +178,7 @@ IMPOSSIBLE = [
 
 @pytest.mark.parametrize(("key", "settings"), IMPOSSIBLE)
 def test_impossible_scenario_is_rejected_before_training(key, settings, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(simulated, "MAX_FRUITLESS_EVENTS", 100)
+    monkeypatch.setattr(simulated, "MAX_EVENTS_WITHOUT_UPDATE", 100)
     (tmp_path / "bad.yaml").write_text(yaml.safe_dump(settings))
     assert main(["run", str(tmp_path / "bad.yaml"), "--out", str(tmp_path / "run")]) == 2
     assert key in capsys.readouterr().err
@@ -211,10 +211,10 @@ def test_validate_reports_settings_that_do_not_fit_the_server(settings, code, ke
 def test_plan_predicts_number_of_model_versions(tmp_path):
     settings = scenario(20, server={"buffer": 2, "concurrency": 12}, devices=LOGNORMAL, rounds=40)
     need = next(
-        need for need in estimate_run(read(settings, {}), probe_rounds=0).needs if need.name == "model versions"
+        need for need in estimate_run(read(settings, {}), probe_rounds=0).requirements if need.name == "model versions"
     )
     kept = max(metric(fedsim.run(settings, out=tmp_path / "run"), "model_versions")[:-1])
-    assert need.count == 4 * (kept + 1) <= 4 * 13
+    assert need.nbytes == 4 * (kept + 1) <= 4 * 13
 
 
 def test_default_server_does_not_change_scenario_hash():

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
-from fedsim.cli.run.demo import SCENARIO
+from fedsim.cli.run.demo import QUICKSTART_FILE
 
 pytestmark = pytest.mark.slow
 
@@ -17,14 +17,16 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_packaged_scenario_equals_the_quickstart_file() -> None:
-    assert (files("fedsim.cli.run") / SCENARIO).read_bytes() == (ROOT / "scenarios" / "quickstart.yaml").read_bytes()
+    assert (files("fedsim.cli.run") / QUICKSTART_FILE).read_bytes() == (
+        ROOT / "scenarios" / "quickstart.yaml"
+    ).read_bytes()
 
 
 def test_packaged_scenario_is_declared_as_package_data() -> None:
     import tomllib
 
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
-    assert settings["package-data"]["fedsim.cli.run"] == [SCENARIO]
+    assert settings["package-data"]["fedsim.cli.run"] == [QUICKSTART_FILE]
 
 
 def test_the_demo_runs_in_one_process_and_ends_with_its_accuracy(

@@ -13,12 +13,12 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison_files import write
+from fedsim.analysis.comparison_files import write_comparison_files
 from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
 from fedsim.metrics.csv_text import escape_formula
 from fedsim.store.database import Store
-from fedsim.system.terminal import EscapingStream, as_written
+from fedsim.system.terminal import EscapingStream, unescaped_output
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -117,7 +117,7 @@ def test_comparison_csv_escapes_formulas_and_keeps_numbers(tmp_path: Path) -> No
     entries = tuple(replace(entry, label=named[entry.label]) for entry in found.entries)
     strategies = {named[label]: rule for label, rule in found.strategies.items()}
     renamed = replace(found, strategies=strategies, entries=entries, baseline="=cmd")
-    write(renamed)
+    write_comparison_files(renamed)
     table = pd.read_csv(tmp_path / "out" / "comparison.csv", index_col="strategy")
     assert list(table.index) == ["'=cmd", "'+cmd"]
     numbers = renamed.table.select_dtypes("number")
@@ -141,6 +141,6 @@ def test_control_characters_are_escaped_on_an_ascii_terminal(command: str, tmp_p
 def test_output_of_user_code_keeps_its_colors(capsys: pytest.CaptureFixture[str]) -> None:
     with redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))):
         sys.stdout.write("\x1b[92mours\n")
-        with as_written():
+        with unescaped_output():
             sys.stdout.write("\x1b[92mtheirs\n")
     assert capsys.readouterr().out == "\\x1b[92mours\n\x1b[92mtheirs\n"

@@ -19,17 +19,17 @@ def listed(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[str]:
 @pytest.mark.parametrize(
     ("word", "members"),
     [
-        ("strategies", strategies.catalogue()),
-        ("corrections", corrections.catalogue()),
-        ("datasets", data.catalogue()),
-        ("models", models.catalogue()),
-        ("losses", losses.catalogue()),
-        ("metrics", metrics.catalogue()),
-        ("optimizers", optimizers.catalogue()),
-        ("server-optimizers", server.catalogue()),
+        ("strategies", strategies.get_catalog()),
+        ("corrections", corrections.get_catalog()),
+        ("datasets", data.get_catalog()),
+        ("models", models.get_catalog()),
+        ("losses", losses.get_catalog()),
+        ("metrics", metrics.get_catalog()),
+        ("optimizers", optimizers.get_catalog()),
+        ("server-optimizers", server.get_catalog()),
         ("processes", participation.catalogue()),
-        ("partitions", partitions.catalogue()),
-        ("laws", participation.laws()),
+        ("partitions", partitions.get_catalog()),
+        ("laws", participation.get_probability_distributions()),
     ],
 )
 def test_each_component_has_one_aligned_line_with_a_description(
@@ -53,7 +53,7 @@ def test_all_categories_are_listed_by_default(capsys: pytest.CaptureFixture[str]
 
 
 def test_on_a_terminal_of_80_columns_no_line_is_longer() -> None:
-    for members in (strategies.catalogue(), data.catalogue(), models.catalogue(), participation.catalogue()):
+    for members in (strategies.get_catalog(), data.get_catalog(), models.get_catalog(), participation.catalogue()):
         lines = _format_table(members, 80, {})
         assert max(map(len, lines)) <= 80
         assert " ".join(" ".join(lines).split()) == " ".join(" ".join(_format_table(members, None, {})).split())

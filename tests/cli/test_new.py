@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.cli.scenario.new import TEMPLATE
-from fedsim.scenario import load, schema_text
+from fedsim.scenario import dump_json_schema, load
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.types import get_config_keys
 
@@ -37,11 +37,11 @@ def test_first_line_points_to_the_schema_file() -> None:
     main(["new", "x"])
     first = Path("x.yaml").read_text().splitlines()[0]
     assert first == "# yaml-language-server: $schema=fedsim.schema.json"
-    assert Path("fedsim.schema.json").read_text() == schema_text()
+    assert Path("fedsim.schema.json").read_text() == dump_json_schema()
 
 
 def test_existing_schema_file_is_reused() -> None:
-    Path("schema.json").write_text(schema_text())
+    Path("schema.json").write_text(dump_json_schema())
     main(["new", "x"])
     assert Path("x.yaml").read_text().startswith("# yaml-language-server: $schema=schema.json\n")
     assert sorted(path.name for path in Path().iterdir()) == ["schema.json", "x.yaml"]

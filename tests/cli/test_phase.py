@@ -60,19 +60,19 @@ def test_reference_scenario_has_full_participation_and_no_failures() -> None:
 
 @pytest.mark.slow
 def test_border_trials_confirm_the_predicted_winners(phase_map: PhaseMap) -> None:
-    assert [(trial.better, trial.other) for trial in phase_map.trials] == [
+    assert [(trial.predicted_winner, trial.neighbor_winner) for trial in phase_map.trials] == [
         (ONE, ZERO),
         (ZERO, ONE),
         (ONE, ZERO),
         (ZERO, ONE),
     ]
-    assert phase_map.nearer.confirmed == phase_map.nearer.trials == 4
+    assert phase_map.confirmed_by_distance.confirmed == phase_map.confirmed_by_distance.trials == 4
     assert pd.read_csv(phase_map.folder / "borders.csv")["confirmed"].all()
 
 
 @pytest.fixture
 def no_plots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedsim.analysis.phase.files.draw", lambda *_: b"")
+    monkeypatch.setattr("fedsim.analysis.phase.files.render_phase_map", lambda *_: b"")
 
 
 @pytest.mark.slow

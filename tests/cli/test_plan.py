@@ -57,24 +57,24 @@ def test_plan_leaves_no_files(scenario: Path) -> None:
 def test_cohort_sizes_follow_the_participation_process(scenario: Path) -> None:
     found = estimate_run(load(scenario), probe_rounds=0).cohorts
     assert found.expected == 2.0
-    assert found.empty == pytest.approx(1 / 16)
-    assert found.exact
-    assert (found.smallest, found.largest, found.rounds) == (0, 4, 200)
+    assert found.empty_probability == pytest.approx(1 / 16)
+    assert found.is_exact
+    assert (found.smallest, found.largest, found.sampled_rounds) == (0, 4, 200)
 
 
 def test_cohort_sizes_of_a_fixed_schedule_are_counted(scenario: Path) -> None:
     loaded = load(scenario, ["participation={kind: schedule, cohorts: [[0, 1, 2], [], [3], []]}"])
     found = estimate_run(loaded, probe_rounds=0).cohorts
-    assert (found.expected, found.empty, found.exact) == (1.0, 0.5, False)
+    assert (found.expected, found.empty_probability, found.is_exact) == (1.0, 0.5, False)
 
 
 def test_memory_is_itemized_by_use(scenario: Path) -> None:
     found = estimate_run(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
-    needs = {need.name: need for need in found.needs}
-    assert needs["server state"].count == 2 * 8 + 4  # H in float64, and one flag per client
-    assert needs["stored client state"].count == 4 * 2 * 4  # four clients, two float32
-    assert needs["aggregated updates"].count == 2 * 8 * 2 * 4  # fresh and stale sums of four nodes
-    assert needs["checkpoints"].count == 3 * (8 + 32)
+    needs = {need.name: need for need in found.requirements}
+    assert needs["server state"].nbytes == 2 * 8 + 4  # H in float64, and one flag per client
+    assert needs["stored client state"].nbytes == 4 * 2 * 4  # four clients, two float32
+    assert needs["aggregated updates"].nbytes == 2 * 8 * 2 * 4  # fresh and stale sums of four nodes
+    assert needs["checkpoints"].nbytes == 3 * (8 + 32)
     assert found.get_required_bytes("disk") > 0
 
 
@@ -89,18 +89,18 @@ def test_stored_updates_on_disk_count_as_disk_space(scenario: Path) -> None:
 
 def test_trial_rounds_estimate_the_total_time(scenario: Path) -> None:
     found = estimate_run(load(scenario), probe_rounds=4)
-    assert found.speed is not None
+    assert found.timings is not None
     assert found.total_s is not None
-    assert found.speed.rounds == 4
-    assert 0 < found.speed.fastest_s <= found.speed.slowest_s
-    assert found.evaluations == 21
-    assert found.total_s >= found.speed.startup_s + 200 * found.speed.round_s
+    assert found.timings.rounds == 4
+    assert 0 < found.timings.fastest_s <= found.timings.slowest_s
+    assert found.num_evaluations == 21
+    assert found.total_s >= found.timings.startup_s + 200 * found.timings.round_s
 
 
 def test_run_that_does_not_fit_is_rejected_without_trial_rounds(
     scenario: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(planning, "free_ram", lambda: 100)
+    monkeypatch.setattr(planning, "read_free_ram", lambda: 100)
     monkeypatch.setattr(planning, "time_trial_rounds", lambda *_: pytest.fail("it was probed"))
     assert main(["plan", str(scenario)]) == CapacityError.exit_code == 4
     captured = capsys.readouterr()

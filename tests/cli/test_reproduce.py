@@ -12,9 +12,9 @@ import pytest
 
 from fedsim.analysis.comparison import Comparison
 from fedsim.cli import main
-from fedsim.data.sources import catalogue as sources
+from fedsim.data.sources import get_catalog as sources
 from fedsim.scenario import from_dict
-from fedsim.study.reproduce import data_hashes, list_builtin_cards, read_about, read_card
+from fedsim.study.reproduce import hash_data_by_seed, list_builtin_cards, read_card, read_card_section
 
 pytestmark = pytest.mark.slow
 
@@ -140,7 +140,7 @@ def test_card_with_missing_data_says_how_to_get_it(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDSIM_DATA", "nothing")
     for name, path in list_builtin_cards().items():
-        about, dataset = read_about(path)
+        about, dataset = read_card_section(path)
         assert about is not None
         if dataset in sources():
             assert main(["reproduce", name, "--quick"]) == 2
@@ -156,7 +156,7 @@ def test_all_cards_are_listed_and_those_on_bundled_data_load(capsys: pytest.Capt
     assert main(["reproduce", "--list"]) == 0
     printed = capsys.readouterr().out
     for name, path in list_builtin_cards().items():
-        about, dataset = read_about(path)
+        about, dataset = read_card_section(path)
         assert about is not None
         assert f"\n{name}  {about.title}\n" in printed
         assert about.hours.quick * 60 <= 10
@@ -229,6 +229,6 @@ def test_variant_with_other_data_gets_its_own_hash() -> None:
     world = {"name": "q", "rounds": 1, "data": data, "model": {"name": "point", "init": [1.0]}}
     scenario = from_dict(world | {"compare": [{"name": "mifa"}, other]})
     rules = {"mifa": scenario.strategy, "other": scenario.strategy}
-    found = data_hashes(scenario, Comparison("q", Path(), rules, "mifa", (1,), ()))
+    found = hash_data_by_seed(scenario, Comparison("q", Path(), rules, "mifa", (1,), ()))
     assert [*found] == ["1", "other 1"]
     assert found["1"] != found["other 1"]

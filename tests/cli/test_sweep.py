@@ -103,8 +103,8 @@ def test_repeated_sweep_retries_only_failed_runs_and_averages_seeds(
 def test_sweep_with_new_values_reuses_matching_runs(swept: tuple[Path, int], file: Path) -> None:
     reported: list[GridPoint] = []
     scenario = {**NOISY, "sweep": {"strategy.name": ["mifa", "fedau"], "strategy.server_lr": [0.5], "seed": [1]}}
-    sweep(scenario, out=swept[0], tell=reported.append)
-    assert {p.settings_text.split(",")[0]: p.outcome.recognised for p in reported if p.outcome} == {
+    sweep(scenario, out=swept[0], on_result=reported.append)
+    assert {p.settings_text.split(",")[0]: p.outcome.was_reused for p in reported if p.outcome} == {
         "strategy.name=mifa": True,
         "strategy.name=fedau": False,
     }
@@ -117,7 +117,7 @@ def test_killed_worker_fails_only_its_own_run(tmp_path: Path) -> None:
             kill_study_workers()
 
     scenario = {**NOISY, "sweep": {"rounds": [3, 10_000_000, 4]}}
-    found = sweep(scenario, out=tmp_path / "all", parallel=2, tell=kill)
+    found = sweep(scenario, out=tmp_path / "all", parallel=2, on_result=kill)
     assert [point.outcome.status for point in found.points if point.outcome] == ["completed", "failed", "completed"]
     assert found.failed[0].outcome
     assert "killed by SIGKILL" in str(found.failed[0].outcome.error)
@@ -132,7 +132,7 @@ def test_interrupt_stops_the_workers_and_writes_the_table(tmp_path: Path) -> Non
 
     scenario = {**NOISY, "sweep": {"rounds": [3, 10_000_000]}}
     with pytest.raises(Stopped) as stopped:
-        sweep(scenario, out=tmp_path / "all", parallel=2, tell=interrupt)
+        sweep(scenario, out=tmp_path / "all", parallel=2, on_result=interrupt)
     assert stopped.value.exit_code == 130
     assert not study_workers()
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "not run"]
@@ -164,7 +164,7 @@ def test_deferred_signal_lets_the_sweep_finish_first(tmp_path: Path) -> None:
 
     scenario = {**NOISY, "sweep": {"rounds": [3, 4]}}
     with pytest.raises(Stopped), get_stop_signals().deferring():  # as a Ray session does while it starts and ends
-        sweep(scenario, out=tmp_path / "all", parallel=1, tell=interrupt)
+        sweep(scenario, out=tmp_path / "all", parallel=1, on_result=interrupt)
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "completed"]
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core import Examples, LocalWork
+from fedsim.core import Examples, LocalTrainingConfig
 from fedsim.data import Partitioned
 from fedsim.models import Model
 
@@ -51,16 +51,17 @@ def collect(trainer: Trainer, clients: npt.NDArray[np.int64], round: int = 2, **
     params = kwargs.pop("params", None)
     params = trainer.create_initial_model() if params is None else params
     results = [
-        result.at(np.arange(len(result.clients))) for result in trainer.train_lanes(params, clients, round, **kwargs)
+        result.select_clients(np.arange(len(result.clients)))
+        for result in trainer.train_lanes(params, clients, round, **kwargs)
     ]
     fields = ("clients", "deltas", "losses", "steps", "examples")
     joined = {name: np.concatenate([getattr(result, name) for result in results]) for name in fields}
-    optimizer_states = [result.kept for result in results if result.kept is not None]
-    return LaneResult(**joined, kept=np.concatenate(optimizer_states) if optimizer_states else None)
+    optimizer_states = [result.optimizer_state for result in results if result.optimizer_state is not None]
+    return LaneResult(**joined, optimizer_state=np.concatenate(optimizer_states) if optimizer_states else None)
 
 
 def train(
-    model: Model, work: LocalWork, data: Partitioned, clients: npt.NDArray[np.int64], **kwargs: Any
+    model: Model, work: LocalTrainingConfig, data: Partitioned, clients: npt.NDArray[np.int64], **kwargs: Any
 ) -> LaneResult:
     """Train clients from the model's initial parameters."""
     return collect(Trainer(model, work, data, seed=7), clients, **kwargs)

@@ -12,9 +12,9 @@ import torch
 
 from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, ScenarioError
+from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
-from fedsim.data.reading.normalise import Statistics, normalize_data
+from fedsim.data.reading.normalise import ChannelStatistics, normalize_data
 from fedsim.models.linear import Linear
 from tests.clients.fakes import COUNTS, collect, ragged, train
 
@@ -77,18 +77,18 @@ def test_crop_pads_with_black_or_the_mean_color(name: str, border: float) -> Non
 def test_black_padding_follows_the_standardization() -> None:
     x = np.zeros((6, 2, 5, 5), np.uint8)
     data = replace(ragged((2, 5, 5), np.array([6])), x=x)
-    plain = train(Linear(), LocalWork(lane=1, augment=("crop",)), data, np.array([0]))
-    assert np.array_equal(plain.deltas, train(Linear(), LocalWork(lane=1), data, np.array([0])).deltas)
-    given = normalize_data(data, Statistics(mean=(0.5, 0.25), std=(0.5, 2.0)))
-    cropped = train(Linear(), LocalWork(lane=1, augment=("crop",)), given, np.array([0]))
-    assert np.array_equal(cropped.deltas, train(Linear(), LocalWork(lane=1), given, np.array([0])).deltas)
+    plain = train(Linear(), LocalTrainingConfig(lane=1, augment=("crop",)), data, np.array([0]))
+    assert np.array_equal(plain.deltas, train(Linear(), LocalTrainingConfig(lane=1), data, np.array([0])).deltas)
+    given = normalize_data(data, ChannelStatistics(mean=(0.5, 0.25), std=(0.5, 2.0)))
+    cropped = train(Linear(), LocalTrainingConfig(lane=1, augment=("crop",)), given, np.array([0]))
+    assert np.array_equal(cropped.deltas, train(Linear(), LocalTrainingConfig(lane=1), given, np.array([0])).deltas)
 
 
 @pytest.mark.parametrize("normalise", [None, "channel"])
 @pytest.mark.parametrize("amount", [{"local_epochs": 2}, {"local_steps": 4}])
 def test_augmented_batched_training_equals_sequential_training(amount: dict[str, int], normalise: Any) -> None:
     data: Partitioned = normalize_data(ragged((2, 6, 6)), normalise)
-    work = LocalWork(batch_size=4, lr=0.05, lane=1, augment=("crop", "flip"), **amount)
+    work = LocalTrainingConfig(batch_size=4, lr=0.05, lane=1, augment=("crop", "flip"), **amount)
     alone = train(Linear(), work, data, EVERYONE)
     lanes = train(Linear(), replace(work, lane=5), data, EVERYONE)
     norms = np.linalg.norm(alone.deltas, axis=1)
@@ -100,7 +100,7 @@ def test_augmented_batched_training_equals_sequential_training(amount: dict[str,
 
 
 def test_augmentation_does_not_depend_on_how_steps_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    data, work = ragged((2, 6, 6)), LocalWork(batch_size=4, lane=5, augment=("crop", "flip"), local_epochs=2)
+    data, work = ragged((2, 6, 6)), LocalTrainingConfig(batch_size=4, lane=5, augment=("crop", "flip"), local_epochs=2)
     for lane in (1, 5):
         monkeypatch.undo()
         whole = train(Linear(), replace(work, lane=lane), data, EVERYONE)
@@ -110,4 +110,4 @@ def test_augmentation_does_not_depend_on_how_steps_are_loaded(monkeypatch: pytes
 
 def test_augmentation_rejects_data_that_are_not_images() -> None:
     with pytest.raises(ScenarioError, match=r"client\.augment.*\(6,\)"):
-        collect(Trainer(Linear(), LocalWork(augment=("flip",)), ragged((6,)), seed=1), EVERYONE)
+        collect(Trainer(Linear(), LocalTrainingConfig(augment=("flip",)), ragged((6,)), seed=1), EVERYONE)

@@ -11,11 +11,11 @@ import pytest
 import fedsim
 from fedsim.clients.client_evaluation import build_fine_tuning_config
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, ScenarioError
+from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.data import QuadraticData
 from fedsim.engine.run.run import resume
 from fedsim.models.point import Point
-from fedsim.privacy.clipping import clip_rows
+from fedsim.privacy.clipping import clip_update_norms
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import collect, ragged
 from tests.models.own import Normalised
@@ -41,7 +41,7 @@ def test_clipping_bounds_long_updates_and_leaves_short_ones_unchanged() -> None:
     rng = np.random.default_rng(0)
     rows = (rng.normal(size=(400, 37)) * rng.lognormal(sigma=3, size=(400, 1))).astype(np.float32)
     before = rows.copy()
-    clip_rows(rows, 0.7)
+    clip_update_norms(rows, 0.7)
     was, now = (np.linalg.norm(one.astype(np.float64), axis=1) for one in (before, rows))
     assert 0 < (was <= 0.7).sum() < 400
     np.testing.assert_array_equal(rows[was <= 0.7], before[was <= 0.7])
@@ -52,7 +52,7 @@ def test_clipping_bounds_long_updates_and_leaves_short_ones_unchanged() -> None:
 
 def test_clipping_leaves_nonfinite_updates_unchanged() -> None:
     rows = np.array([[np.nan, 9.0], [np.inf, 1.0], [6.0, 8.0]], np.float32)
-    clip_rows(rows, 1.0)
+    clip_update_norms(rows, 1.0)
     np.testing.assert_array_equal(rows[:2], np.array([[np.nan, 9.0], [np.inf, 1.0]], np.float32))
     np.testing.assert_allclose(rows[2], [0.6, 0.8], rtol=1e-6)
 
@@ -60,7 +60,7 @@ def test_clipping_leaves_nonfinite_updates_unchanged() -> None:
 def test_the_whole_update_is_clipped_not_each_step() -> None:
     # after two steps of rate 1/2 from 0 a client is 3/4 of the way to its center: (2.25, 3) and (-.3, 0)
     data = QuadraticData(np.array([[3.0, 4.0], [-0.4, 0.0]]), np.array([1.0, 1.0]), 0.0)
-    work = LocalWork(lr=0.5, local_steps=2, clip_update=2.5)
+    work = LocalTrainingConfig(lr=0.5, local_steps=2, clip_update=2.5)
     deltas = collect(Trainer(Point(init=(0.0, 0.0)), work, data, seed=1), np.arange(2)).deltas
     np.testing.assert_allclose(deltas, [[1.5, 2.0], [-0.3, 0.0]], rtol=1e-6)
 
@@ -69,7 +69,9 @@ def test_one_client_moves_the_sum_by_no_more_than_the_bound() -> None:
     """With and without client 1, whose center may be anywhere; the others send the same bits."""
     for far in (0.5, 30.0, 1e6):
         data = QuadraticData(np.array([[3.0, 4.0], [far, -far], [0.1, 0.2]]), np.ones(3), 0.0)
-        trainer = Trainer(Point(init=(0.0, 0.0)), LocalWork(lr=0.5, local_steps=2, clip_update=1.0), data, seed=1)
+        trainer = Trainer(
+            Point(init=(0.0, 0.0)), LocalTrainingConfig(lr=0.5, local_steps=2, clip_update=1.0), data, seed=1
+        )
         whole = collect(trainer, np.arange(3)).deltas.copy()
         others = collect(trainer, np.array([0, 2])).deltas
         np.testing.assert_array_equal(whole[[0, 2]], others)
@@ -87,7 +89,7 @@ def test_only_a_tight_bound_changes_the_result(tmp_path: Path) -> None:
 
 def test_joined_lanes_are_clipped_like_separate_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = fedsim.run(CLIPPED, out=tmp_path / "shared")
-    monkeypatch.setattr("fedsim.clients.kernels.stream.can_share_stream", lambda kernel: False)
+    monkeypatch.setattr("fedsim.clients.kernels.stream.can_join_lanes", lambda kernel: False)
     assert sha(fedsim.run(CLIPPED, out=tmp_path / "alone")) == sha(shared)
 
 
@@ -105,7 +107,7 @@ def test_worker_processes_equal_the_serial_engine(tmp_path: Path) -> None:
 
 
 def test_fine_tuning_for_evaluation_is_not_clipped() -> None:
-    assert build_fine_tuning_config(LocalWork(clip_update=1.0), 2).clip_update is None
+    assert build_fine_tuning_config(LocalTrainingConfig(clip_update=1.0), 2).clip_update is None
 
 
 def test_clipping_rejects_gossip_and_its_default_keeps_the_hash() -> None:
@@ -117,7 +119,7 @@ def test_clipping_rejects_gossip_and_its_default_keeps_the_hash() -> None:
 
 def test_clipping_rejects_only_buffers_that_are_sent() -> None:
     def trainer(buffers: Any) -> Trainer:
-        return Trainer(Normalised(buffers=buffers), LocalWork(clip_update=1.0), ragged((4, 4)), seed=1)
+        return Trainer(Normalised(buffers=buffers), LocalTrainingConfig(clip_update=1.0), ragged((4, 4)), seed=1)
 
     with pytest.raises(ScenarioError, match=r"client\.clip_update: .*buffers"):
         trainer("average")

@@ -15,10 +15,10 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import convolution, sequential, winograd
-from fedsim.clients.kernels.conv_chain import find_chain
+from fedsim.clients.kernels.conv_chain import trace_layer_chain
 from fedsim.clients.training import Trainer
-from fedsim.core import Examples, LocalWork
-from fedsim.core.client_hooks import Given
+from fedsim.core import Examples, LocalTrainingConfig
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.modules.tracing import trace
@@ -31,7 +31,7 @@ NETS = Path(__file__).with_name("conv_nets.py")
 SHAPE = (2, 16, 16)
 COUNTS = np.array([5, 0, 1, 8])
 CLIENTS = np.arange(len(COUNTS))
-WORK = LocalWork(batch_size=4, lr=0.02)
+WORK = LocalTrainingConfig(batch_size=4, lr=0.02)
 
 
 @pytest.fixture(params=[None, 1], ids=["in lanes", "one at a time"])
@@ -53,7 +53,7 @@ def compare(model, kernel, work=WORK, data=None, loss=None, **inputs):
     """Assert that `kernel` is chosen and that it trains as the sequential kernel does. Return its trainer."""
     data = ragged(SHAPE, COUNTS) if data is None else data
     tuned, plain = (Trainer(model, one, data, 7, loss=loss) for one in (work, replace(work, lane=1)))
-    assert (tuned.plan.kernel, plain.plan.kernel) == (kernel, "sequential")
+    assert (tuned.kernel_choice.kernel, plain.kernel_choice.kernel) == (kernel, "sequential")
     assert_close(collect(tuned, CLIENTS, **inputs), collect(plain, CLIENTS, **inputs))
     return tuned
 
@@ -80,7 +80,7 @@ def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, m
     data = ragged(shape, COUNTS)
     trainer = compare(model, "convolution", data=data)
     assert {name for layer in trainer.plan.chain.layers if "Convolution" in (name := type(layer).__name__)} == forms
-    monkeypatch.setattr(convolution, "EVALUATED_AT_ONCE", 4)
+    monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 4)
     compare_evaluation(model, trainer, data)
 
 
@@ -110,7 +110,7 @@ def test_corrections_and_frozen_tensors_apply(field, work):
     start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).create_initial_model()
     rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
     value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
-    compare(LeNet(), "convolution", work, given=lambda _: Given(**{field: value}))
+    compare(LeNet(), "convolution", work, given=lambda _: TrainingAdjustments(**{field: value}))
 
 
 def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
@@ -136,8 +136,8 @@ def test_an_empty_background_passes_no_gradient(model, kernel):
 def test_only_chains_with_few_channels_train_in_lanes():
     def choose_lane(model, **options):
         trainer = Trainer(model, replace(WORK, **options), ragged((1, 28, 28), COUNTS), 7)
-        assert trainer.plan.kernel == "convolution"
-        return trainer.plan.lane
+        assert trainer.kernel_choice.kernel == "convolution"
+        return trainer.kernel_choice.lane_size
 
     assert choose_lane(LeNet(), batch_size=10) > choose_lane(LeNet(), batch_size=64) > 1
     assert choose_lane(LeNet(), lane=3) == 3
@@ -163,7 +163,7 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
 def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
     model = load_model(name, **options)
     trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))
-    assert trainer.plan.tuning == (tuning and convolution.Tuning(*tuning))
+    assert trainer.plan.tuning == (tuning and convolution.ConvolutionSpeedups(*tuning))
     compare_evaluation(model, trainer, ragged(SHAPE, COUNTS))
 
 
@@ -184,7 +184,7 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
                     weight.data.clamp_(-5, 5)
             return functional.softmax(self.layers(x), -2 if effect == "softmax over the batch" else -1)
 
-    assert (find_chain(Net(), SHAPE) is None) == (effect is not None)
+    assert (trace_layer_chain(Net(), SHAPE) is None) == (effect is not None)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,9 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
 def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, dilation, safe):
     module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
     shape = channels, 8, 8
-    assert (find_chain(module, shape) is not None) == convolution.find_tuning(module, shape).channels_last == safe
+    assert (
+        (trace_layer_chain(module, shape) is not None) == convolution.find_speedups(module, shape).channels_last == safe
+    )
 
 
 @pytest.mark.parametrize("stride", [1, 2])
@@ -203,14 +205,14 @@ def test_functional_calls_that_crash_pytorch_avoid_channels_last(stride):
         def forward(self, x):
             return nn.functional.conv2d(x, self.weight, stride=stride).flatten(1)
 
-    assert convolution.find_tuning(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
+    assert convolution.find_speedups(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
 
 
 @pytest.mark.full
 def test_resnet_agrees_with_the_sequential_kernel():
     data = ragged((3, 16, 16), COUNTS)
     trainer = compare(ResNet18(), "tuned_sequential", replace(WORK, local_steps=1), data)
-    assert trainer.plan.tuning == convolution.Tuning(channels_last=False, winograd=True)
+    assert trainer.plan.tuning == convolution.ConvolutionSpeedups(channels_last=False, winograd=True)
     compare_evaluation(ResNet18(), trainer, data)
 
 
@@ -222,7 +224,7 @@ def test_winograd_equals_the_direct_convolution(order, monkeypatch):
     x = x.to(memory_format=order)
     y, backward = torch.func.vjp(lambda x, weight: functional.conv2d(x, weight, padding=1), x, weight)
     torch.testing.assert_close(winograd.convolve(x, weight), y, check_stride=True)
-    torch.testing.assert_close(winograd.differentiate(error, x, weight), backward(error))
+    torch.testing.assert_close(winograd.compute_gradients(error, x, weight), backward(error))
 
 
 def test_tracing_lets_other_threads_call_their_modules():

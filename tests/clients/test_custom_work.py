@@ -16,19 +16,19 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedsim.clients.custom.kernel import CustomWorkInputs
-from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, decode, encode
-from fedsim.clients.custom.work import ClassWork
+from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, deserialize_state, serialize_state
+from fedsim.clients.custom.work import UserClassWorkFactory
 from fedsim.clients.delivery import DeliveryResult, UpdateDelivery
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
-from fedsim.core.client_work import ClientWork, Work
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_work import LocalTrainingResult, TrainingMethod
 from fedsim.models import Model
 from fedsim.models.linear import Linear
 from fedsim.plugins.errors import PluginError
 from tests.clients.fakes import ragged
 from tests.models.own import LowRank, Normalised
 
-WORK = LocalWork(local_steps=3, batch_size=4, lr=0.1)
+WORK = LocalTrainingConfig(local_steps=3, batch_size=4, lr=0.1)
 EVERYONE = np.arange(7)
 COUNT = 0
 TABLE, TEACHER = np.zeros(1_000_000, np.float32), torch.nn.Linear(1, 1)
@@ -38,7 +38,7 @@ TEACHER.bank = torch.zeros(2)  # no buffer
 class Sgd:
     """Plain SGD as custom training code."""
 
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         optimizer = torch.optim.SGD(module.parameters(), lr=batches.lr)
         losses = []
         for x, y in batches:
@@ -47,43 +47,43 @@ class Sgd:
             loss.backward()
             optimizer.step()
             losses.append(loss.item())
-        return Work(module, {"loss": sum(losses) / max(1, len(losses))})
+        return LocalTrainingResult(module, {"loss": sum(losses) / max(1, len(losses))})
 
 
 class Counting(Sgd):
     """Also counts how often each client has trained, and draws from every generator."""
 
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         state = state or {"times": 0, "draws": []}
         state["times"] += 1
         state["draws"].append(
             [rng.random(), random.random(), float(np.random.rand()), float(torch.rand(()))]  # noqa: NPY002
         )
-        return Work(np.full(len(start), state["times"], np.float32), {"times": state["times"]}, state)
+        return LocalTrainingResult(np.full(len(start), state["times"], np.float32), {"times": state["times"]}, state)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fixed(ClientWork):
+class Fixed(TrainingMethod):
     made: Any
 
     def build(self, folder: str, client: Any) -> Any:
         return self.made
 
 
-def trainer(made: Any, work: LocalWork = WORK, model: Model = Linear()) -> Trainer:  # noqa: B008 - it is frozen
-    return Trainer(model, work, ragged((6,)), seed=7, foreign=ClassWork(Fixed(name="fixed", made=made)))
+def trainer(made: Any, work: LocalTrainingConfig = WORK, model: Model = Linear()) -> Trainer:  # noqa: B008 - it is frozen
+    return Trainer(model, work, ragged((6,)), seed=7, custom_work=UserClassWorkFactory(Fixed(name="fixed", made=made)))
 
 
 def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], DeliveryResult]:
     custom, lanes = trainer(made), []
-    done = UpdateDelivery(custom, None, custom.create_initial_model(), clients, 1, foreign=CustomWorkInputs({})).run(
-        lanes.append
-    )
+    done = UpdateDelivery(
+        custom, None, custom.create_initial_model(), clients, 1, custom_inputs=CustomWorkInputs({})
+    ).run(lanes.append)
     return lanes, done
 
 
 def test_custom_sgd_equals_built_in_sgd() -> None:
-    plain = Trainer(Linear(), LocalWork(local_steps=3, batch_size=4, lr=0.1, lane=1), ragged((6,)), seed=7)
+    plain = Trainer(Linear(), LocalTrainingConfig(local_steps=3, batch_size=4, lr=0.1, lane=1), ragged((6,)), seed=7)
     ours = np.concatenate([lane.deltas.copy() for lane in plain.train_lanes(plain.create_initial_model(), EVERYONE, 1)])
     lanes = list(trainer(Sgd()).train_lanes(plain.create_initial_model(), EVERYONE, 1))
     assert np.allclose(np.concatenate([lane.deltas for lane in lanes]), ours, atol=1e-6)
@@ -97,27 +97,29 @@ def test_custom_training_is_independent_of_other_clients_and_restores_generators
         int(lane.clients[0]): lane.states[0] for lane in custom.train_lanes(custom.create_initial_model(), EVERYONE, 1)
     }
     (alone,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 1)
-    assert decode(alone.states[0]) == decode(together[3])
-    assert decode(together[2])["draws"] != decode(together[3])["draws"]
-    (again,) = custom.train_lanes(custom.create_initial_model(), np.array([3]), 2, foreign=CustomWorkInputs(together))
-    assert decode(again.states[0])["times"] == 2
-    assert decode(together[3])["times"] == 1
+    assert deserialize_state(alone.states[0]) == deserialize_state(together[3])
+    assert deserialize_state(together[2])["draws"] != deserialize_state(together[3])["draws"]
+    (again,) = custom.train_lanes(
+        custom.create_initial_model(), np.array([3]), 2, custom_inputs=CustomWorkInputs(together)
+    )
+    assert deserialize_state(again.states[0])["times"] == 2
+    assert deserialize_state(together[3])["times"] == 1
     assert before == (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist())  # noqa: NPY002
 
 
 class Raises:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         raise ValueError("no data here")
 
 
 class Nan:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        return Work(start * np.nan)
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(start * np.nan)
 
 
 class Shape:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        return Work(np.zeros(3, np.float32))
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(np.zeros(3, np.float32))
 
 
 class Nothing:
@@ -128,16 +130,16 @@ class Nothing:
 class Itself:
     count = 0
 
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         self.count += 1
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Variable:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         global COUNT
         COUNT += 1
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Store:
@@ -151,44 +153,44 @@ STORE = Store()
 
 
 class Elsewhere:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         TEACHER.eval()  # A change of mode is allowed.
         TABLE[-1] += 1
         STORE.count += 1
         Store.last += 1
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Teaches:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         TEACHER.bank[1] += 1
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Process:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         os.chdir("/")
         torch.set_default_dtype(torch.float64)
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Unseeded:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        return Work(np.random.default_rng().normal(size=len(start)))
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(np.random.default_rng().normal(size=len(start)))
 
 
 class Keeps:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        return Work(module, {}, {"optimizer": torch.optim.SGD(module.parameters())})
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(module, {}, {"optimizer": torch.optim.SGD(module.parameters())})
 
 
 class Metric:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-        return Work(module, {"loss": "low"})
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+        return LocalTrainingResult(module, {"loss": "low"})
 
 
 class Exits:
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         raise SystemExit(3)
 
 
@@ -228,7 +230,7 @@ def test_a_mistake_is_reported_in_one_line_with_the_users_file_and_line(made: ty
 
 def test_custom_training_may_freeze_a_layer_for_one_round() -> None:
     class Half(Sgd):
-        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
             next(module.parameters()).requires_grad_(round % 2 == 0)
             return super().train(module, batches, start, round, rng, state)
 
@@ -243,7 +245,7 @@ def test_custom_training_may_freeze_a_layer_for_one_round() -> None:
 
 def test_changes_to_frozen_parameters_do_not_reach_the_next_client() -> None:
     class Moves(Sgd):
-        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
             with torch.no_grad():
                 module.base.weight += 1
             return super().train(module, batches, start, round, rng, state)
@@ -262,10 +264,12 @@ class Copied(Sgd):
     def __init__(self, gives: Any) -> None:
         self.gives = gives
 
-    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+    def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
         net, before = copy.deepcopy(module), module.state_dict()
         super().train(net, batches, start, round, rng, state)
-        return Work(self.gives(net, {name: value - before[name] for name, value in net.state_dict().items()}))
+        return LocalTrainingResult(
+            self.gives(net, {name: value - before[name] for name, value in net.state_dict().items()})
+        )
 
 
 def test_a_named_delta_updates_buffers_like_a_returned_module() -> None:
@@ -291,8 +295,8 @@ def parameters(net: Any, moved: Any) -> Any:
 def test_a_delta_may_omit_constant_buffers() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Resting(Normalised):
-        def module(self, input_shape: tuple[int, ...], num_classes: int) -> Any:
-            made = super().module(input_shape, num_classes)
+        def build_module(self, input_shape: tuple[int, ...], num_classes: int) -> Any:
+            made = super().build_module(input_shape, num_classes)
             made.norm = torch.nn.Identity()
             made.register_buffer("table", torch.ones(3))
             return made
@@ -311,7 +315,7 @@ def test_a_delta_that_loses_the_statistics_of_a_copy_is_rejected() -> None:
 
 def test_other_clients_continue_when_one_fails() -> None:
     class Third(Sgd):
-        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
+        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
             if batches.num_examples == ragged((6,)).num_examples[3]:
                 raise ValueError("failing")
             return super().train(module, batches, start, round, rng, state)
@@ -324,43 +328,46 @@ def test_other_clients_continue_when_one_fails() -> None:
 
 def test_states_survive_serialization_and_reject_arbitrary_objects() -> None:
     value = {"a": [1, 2.5, None, True, "x", b"yz"], 3: (np.arange(3), torch.ones(2, 2, dtype=torch.bfloat16))}
-    back = decode(encode(value))
+    back = deserialize_state(serialize_state(value))
     assert back["a"] == value["a"]
     assert np.array_equal(back[3][0], value[3][0])
     assert torch.equal(back[3][1], value[3][1])
-    assert encode(back) == encode(value)
+    assert serialize_state(back) == serialize_state(value)
     with pytest.raises(UnserializableStateError, match="object"):
-        encode(object())
+        serialize_state(object())
 
 
 def test_a_repeated_round_reads_the_same_states(tmp_path: Path) -> None:
     states = ClientStateStore()
-    states.open(1)
+    states.begin_round(1)
     states.write(np.array([4]), (b"one",))
-    assert states.open(1) == {}
+    assert states.begin_round(1) == {}
     states.write(np.array([4, 5]), (b"two", None))
-    assert states.open(2) == {4: b"two"}
+    assert states.begin_round(2) == {4: b"two"}
     states.write(np.array([4]), (b"later",))
     states.commit_or_roll_back(1)
     states.save(tmp_path, "node-0")
     other = ClientStateStore()
     other.load(tmp_path, "node-0", 1)
-    assert other.open(2) == {4: b"two"}
+    assert other.begin_round(2) == {4: b"two"}
     other.write(np.array([6]), (b"six",))
     third = ClientStateStore()
     third.load_snapshot(other.snapshot())
-    assert third.open(3) == {4: b"two", 6: b"six"}
+    assert third.begin_round(3) == {4: b"two", 6: b"six"}
 
 
 def test_returning_no_state_clears_the_previous_state() -> None:
     class Once(Sgd):
-        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
-            return Work(start, {"had": state or 0}, 5 if round == 1 else None)
+        def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
+            return LocalTrainingResult(start, {"had": state or 0}, 5 if round == 1 else None)
 
     custom, states, had = trainer(Once()), ClientStateStore(), []
     for round in (1, 2, 3):
         (lane,) = custom.train_lanes(
-            custom.create_initial_model(), np.array([3]), round, foreign=CustomWorkInputs(states.open(round))
+            custom.create_initial_model(),
+            np.array([3]),
+            round,
+            custom_inputs=CustomWorkInputs(states.begin_round(round)),
         )
         states.write(lane.clients, lane.states or ())
         had += [one["had"] for one in lane.metrics or ()]

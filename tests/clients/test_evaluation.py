@@ -23,8 +23,8 @@ def test_loss_and_accuracy_match_their_definitions() -> None:
     stream = np.random.default_rng(1)
     test = Examples(stream.standard_normal((1500, 6)).astype(np.float32), stream.integers(0, 4, 1500))
     layout = Layout(("layers.0.weight", "layers.0.bias"), ((4, 6), (4,)))
-    params = Linear(init="torch").start(layout, 1)
-    views = {name: value.astype(np.float64) for name, value in layout.views(params).items()}
+    params = Linear(init="torch").create_initial_parameters(layout, 1)
+    views = {name: value.astype(np.float64) for name, value in layout.split_into_views(params).items()}
     logits = test.x.astype(np.float64) @ views["layers.0.weight"].T + views["layers.0.bias"]
     losses = np.log(np.exp(logits).sum(1)) - logits[np.arange(1500), test.y]
     found = Evaluator(Linear(), replace(ragged((6,)), test=test), UNIFORM).evaluate(params)

@@ -11,19 +11,19 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from fedsim.clients.batches import draw
+from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import LaneResult, sequential, vmap
 from fedsim.clients.kernels.feed import DeviceResidentSource, GatheringSource
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
-from fedsim.core import CapacityError, LocalWork, ScenarioError
+from fedsim.core import CapacityError, LocalTrainingConfig, ScenarioError
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build
+from fedsim.models.modules.building import build_model
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -54,10 +54,10 @@ def assert_close(got: LaneResult, wanted: LaneResult) -> None:
     np.testing.assert_array_equal(got.clients, wanted.clients)
     np.testing.assert_array_equal(got.steps, wanted.steps)
     np.testing.assert_array_equal(got.examples, wanted.examples)
-    assert (got.kept is None) == (wanted.kept is None)
-    if got.kept is not None and wanted.kept is not None:
-        norms = np.linalg.norm(wanted.kept, axis=1)
-        assert (np.linalg.norm(got.kept - wanted.kept, axis=1) <= 1e-5 * norms).all()
+    assert (got.optimizer_state is None) == (wanted.optimizer_state is None)
+    if got.optimizer_state is not None and wanted.optimizer_state is not None:
+        norms = np.linalg.norm(wanted.optimizer_state, axis=1)
+        assert (np.linalg.norm(got.optimizer_state - wanted.optimizer_state, axis=1) <= 1e-5 * norms).all()
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ def assert_close(got: LaneResult, wanted: LaneResult) -> None:
 def test_batched_training_equals_sequential_training(name: str, amount: str, options: dict[str, Any]) -> None:
     model, shape = MODELS[name]
     data = ragged(shape)
-    work = LocalWork(batch_size=4, lr=0.05, lane=1, **AMOUNTS[amount], **options)
+    work = LocalTrainingConfig(batch_size=4, lr=0.05, lane=1, **AMOUNTS[amount], **options)
     assert_close(train(model, replace(work, lane=5), data, EVERYONE), train(model, work, data, EVERYONE))
 
 
@@ -77,14 +77,14 @@ def test_batched_training_equals_sequential_training(name: str, amount: str, opt
 def test_batched_resnets_equal_sequential_training(options: dict[str, Any]) -> None:
     model, shape = MODELS["resnet18-gn"]
     data, clients = ragged(shape, np.array([3, 1])), np.arange(2)
-    work = LocalWork(batch_size=2, lr=0.01, lane=1, local_epochs=1, **options)
+    work = LocalTrainingConfig(batch_size=2, lr=0.01, lane=1, local_epochs=1, **options)
     assert_close(train(model, replace(work, lane=2), data, clients), train(model, work, data, clients))
 
 
 @pytest.mark.parametrize("lane", [1, 7])
 def test_a_large_batch_gives_the_same_result_in_parts(lane: int, monkeypatch: pytest.MonkeyPatch) -> None:
     model, shape = MODELS["cnn"]
-    data, work = ragged(shape), LocalWork(local_steps=2, batch_size=7, lane=lane)
+    data, work = ragged(shape), LocalTrainingConfig(local_steps=2, batch_size=7, lane=lane)
     whole = train(model, work, data, EVERYONE)
     for kernel in (sequential, vmap):
         monkeypatch.setattr(kernel, "AT_ONCE", 2)
@@ -94,9 +94,9 @@ def test_a_large_batch_gives_the_same_result_in_parts(lane: int, monkeypatch: py
 @pytest.mark.parametrize("name", ["linear", "mlp"])
 def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
     model, shape = MODELS[name]
-    data, work = ragged(shape), LocalWork(batch_size=4, lr=0.1, lane=7, **EVERYTHING)
+    data, work = ragged(shape), LocalTrainingConfig(batch_size=4, lr=0.1, lane=7, **EVERYTHING)
     trainer = Trainer(model, work, data, seed=7)
-    stepper = VmapStepper(build(model, shape, 4), CrossEntropy())
+    stepper = VmapStepper(build_model(model, shape, 4), CrossEntropy())
     by_vmap = LaneKernel(stepper, trainer.layout, data, work, 7, torch.device("cpu"))
     assert_close(collect(trainer, EVERYONE), by_vmap.train(trainer.create_initial_model(), EVERYONE, 2))
 
@@ -111,14 +111,14 @@ def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
 def test_the_sequential_kernel_equals_torch_sgd_exactly(name: str, options: dict[str, Any]) -> None:
     model, shape = MODELS[name]
     data = ragged(shape, np.array([5, 3]))
-    work = LocalWork(batch_size=2, lr=0.05, lr_decay=0.5, lane=1, local_steps=3, **options)
+    work = LocalTrainingConfig(batch_size=2, lr=0.05, lr_decay=0.5, lane=1, local_steps=3, **options)
     trainer = Trainer(model, work, data, seed=7)
     got = collect(trainer, np.arange(2), round=2)
     for client in range(2):
-        module = build(model, shape, 4)
+        module = build_model(model, shape, 4)
         torch.nn.utils.vector_to_parameters(torch.from_numpy(trainer.create_initial_model()), module.parameters())
         optimizer = torch.optim.SGD(module.parameters(), lr=0.05 * 0.5, **options)
-        batches = draw(work, 7, 2, np.array([client]), data.num_examples[[client]])
+        batches = draw_batches(work, 7, 2, np.array([client]), data.num_examples[[client]])
         for positions in batches.positions[0]:
             examples = data.rows(np.array([client]), positions[None])
             optimizer.zero_grad()
@@ -129,12 +129,15 @@ def test_the_sequential_kernel_equals_torch_sgd_exactly(name: str, options: dict
 
 
 def test_the_proximal_term_is_the_gradient_of_its_penalty() -> None:
-    data, work = ragged((6,), np.array([8])), LocalWork(batch_size=4, lr=0.1, lane=1, local_steps=3, proximal_mu=0.5)
+    data, work = (
+        ragged((6,), np.array([8])),
+        LocalTrainingConfig(batch_size=4, lr=0.1, lane=1, local_steps=3, proximal_mu=0.5),
+    )
     trainer = Trainer(Linear(), work, data, seed=7)
     start = torch.from_numpy(trainer.create_initial_model())
-    module = build(Linear(), (6,), 4)
+    module = build_model(Linear(), (6,), 4)
     torch.nn.utils.vector_to_parameters(start.clone(), module.parameters())
-    for positions in draw(work, 7, 2, np.array([0]), np.array([8])).positions[0]:
+    for positions in draw_batches(work, 7, 2, np.array([0]), np.array([8])).positions[0]:
         examples = data.rows(np.array([0]), positions[None])
         flat = torch.nn.utils.parameters_to_vector(module.parameters())
         loss = cross_entropy(module(torch.from_numpy(examples.x[0])), torch.from_numpy(examples.y[0]))
@@ -148,7 +151,7 @@ def test_the_proximal_term_is_the_gradient_of_its_penalty() -> None:
 
 
 def test_the_reported_loss_is_the_mean_over_local_steps() -> None:
-    data, work = ragged((6,), np.array([3])), LocalWork(batch_size=8, lr=0.1, lane=1, local_steps=1)
+    data, work = ragged((6,), np.array([3])), LocalTrainingConfig(batch_size=8, lr=0.1, lane=1, local_steps=1)
     trainer = Trainer(Linear(), work, data, seed=7)
     first = collect(trainer, np.array([0]))
     second = collect(trainer, np.array([0]), params=trainer.create_initial_model() + first.deltas[0])
@@ -159,7 +162,7 @@ def test_the_reported_loss_is_the_mean_over_local_steps() -> None:
 @pytest.mark.parametrize("name", KERNELS)
 def test_results_do_not_depend_on_memory_alignment(name: str) -> None:
     model, lane = KERNELS[name]
-    trainer = Trainer(model, LocalWork(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
+    trainer = Trainer(model, LocalTrainingConfig(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
     params = trainer.create_initial_model()
     wanted = collect(trainer, EVERYONE, params=params)
     for offset in range(0, 64, 12):
@@ -175,18 +178,18 @@ def test_results_do_not_depend_on_memory_alignment(name: str) -> None:
 @pytest.mark.parametrize("name", KERNELS)
 def test_a_clients_result_does_not_depend_on_other_clients(name: str) -> None:
     model, lane = KERNELS[name]
-    data, work = ragged((2, 4, 4)), LocalWork(batch_size=4, lr=0.1, lane=lane, **EVERYTHING)
+    data, work = ragged((2, 4, 4)), LocalTrainingConfig(batch_size=4, lr=0.1, lane=lane, **EVERYTHING)
     together = train(model, work, data, EVERYONE)
     for client in EVERYONE:
         alone = train(model, work, data, np.array([client]))
-        assert_close(alone, together.at(np.array([client])))
+        assert_close(alone, together.select_clients(np.array([client])))
         assert lane > 1 or np.array_equal(alone.deltas[0], together.deltas[client])
 
 
 @pytest.mark.parametrize("name", KERNELS)
 def test_a_client_without_examples_has_a_zero_update(name: str) -> None:
     model, lane = KERNELS[name]
-    result = train(model, LocalWork(lane=lane, lr=0.1, **EVERYTHING), ragged((2, 4, 4)), EVERYONE)
+    result = train(model, LocalTrainingConfig(lane=lane, lr=0.1, **EVERYTHING), ragged((2, 4, 4)), EVERYONE)
     assert not result.deltas[4].any()
     assert (result.steps[4], result.examples[4], result.losses[4]) == (0, 0, 0)
     assert result.deltas[[0, 1, 2, 3, 5, 6]].any(axis=1).all()
@@ -196,28 +199,30 @@ def test_a_client_without_examples_has_a_zero_update(name: str) -> None:
 def test_training_works_if_no_client_has_examples(name: str) -> None:
     model, lane = KERNELS[name]
     data = replace(ragged((2, 4, 4)), offsets=np.zeros(3, np.int64))
-    for work in (LocalWork(lane=lane), LocalWork(lane=lane, local_steps=2)):
+    for work in (LocalTrainingConfig(lane=lane), LocalTrainingConfig(lane=lane, local_steps=2)):
         assert not train(model, work, data, np.arange(2)).deltas.any()
 
 
 @pytest.mark.parametrize("name", KERNELS)
 def test_each_client_may_start_at_its_own_parameters(name: str) -> None:
     model, lane = KERNELS[name]
-    trainer = Trainer(model, LocalWork(batch_size=4, lane=lane, **EVERYTHING), ragged((2, 4, 4)), seed=7)
+    trainer = Trainer(model, LocalTrainingConfig(batch_size=4, lane=lane, **EVERYTHING), ragged((2, 4, 4)), seed=7)
     starts = np.stack([trainer.create_initial_model(client) for client in EVERYONE])
     together = collect(trainer, EVERYONE, params=starts)
     for client in EVERYONE:
-        assert_close(collect(trainer, np.array([client]), params=starts[client]), together.at(np.array([client])))
+        assert_close(
+            collect(trainer, np.array([client]), params=starts[client]), together.select_clients(np.array([client]))
+        )
 
 
 @pytest.mark.parametrize("name", KERNELS)
 def test_stored_momentum_carries_over_to_the_next_round(name: str) -> None:
     model, lane = KERNELS[name]
     data, clients = ragged((2, 4, 4), np.array([3, 4, 2])), np.arange(3)
-    work = LocalWork(batch_size=4, lr=0.1, momentum=0.5, lane=lane, local_steps=1)
+    work = LocalTrainingConfig(batch_size=4, lr=0.1, momentum=0.5, lane=lane, local_steps=1)
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
+    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
 
@@ -225,7 +230,7 @@ def test_stored_momentum_carries_over_to_the_next_round(name: str) -> None:
 @pytest.mark.parametrize("name", KERNELS)
 def test_training_changes_no_input_and_no_global_generator(name: str) -> None:
     model, lane = KERNELS[name]
-    trainer = Trainer(model, LocalWork(lane=lane), ragged((2, 4, 4)), seed=7)
+    trainer = Trainer(model, LocalTrainingConfig(lane=lane), ragged((2, 4, 4)), seed=7)
     params, clients, state = trainer.create_initial_model(), EVERYONE.copy(), torch.get_rng_state()
     kept = params.copy()
     collect(trainer, clients, params=params)
@@ -250,14 +255,14 @@ def test_training_changes_no_input_and_no_global_generator(name: str) -> None:
     ids=str,
 )
 def test_every_training_option_changes_the_result(option: dict[str, Any], lane: int) -> None:
-    data, work = ragged((6,)), LocalWork(batch_size=4, lane=lane)
+    data, work = ragged((6,)), LocalTrainingConfig(batch_size=4, lane=lane)
     usual, other = train(Linear(), work, data, EVERYONE), train(Linear(), replace(work, **option), data, EVERYONE)
     assert not np.array_equal(usual.deltas, other.deltas)
 
 
 def test_a_rate_of_zero_trains_nothing() -> None:
     for lane in (1, 4):
-        assert not train(Linear(), LocalWork(lr=0.0, lane=lane), ragged((6,)), EVERYONE).deltas.any()
+        assert not train(Linear(), LocalTrainingConfig(lr=0.0, lane=lane), ragged((6,)), EVERYONE).deltas.any()
 
 
 @pytest.mark.parametrize("divisor", [1.0, 255.0])
@@ -267,15 +272,15 @@ def test_both_example_sources_give_the_same_examples(divisor: float) -> None:
         data = replace(data, x=np.arange(data.x.size, dtype=np.uint8).reshape(data.x.shape), divisor=divisor)
     positions = np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
-    x, y = DeviceResidentSource(data, device).rows(np.array([0, 5]), positions)
-    wanted_x, wanted_y = GatheringSource(data, device).rows(np.array([0, 5]), positions)
+    x, y = DeviceResidentSource(data, device).gather_examples(np.array([0, 5]), positions)
+    wanted_x, wanted_y = GatheringSource(data, device).gather_examples(np.array([0, 5]), positions)
     assert torch.equal(x, wanted_x)
     assert torch.equal(y, wanted_y)
 
 
 @pytest.mark.parametrize(("lane", "advice"), [(6, "`lane: 3`"), (1, "a single client")])
 def test_out_of_memory_suggests_a_smaller_lane(lane: int, advice: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    trainer = Trainer(Linear(), LocalWork(lane=lane), ragged((6,)), seed=7)
+    trainer = Trainer(Linear(), LocalTrainingConfig(lane=lane), ragged((6,)), seed=7)
 
     def full(*_: object) -> LaneResult:
         raise torch.OutOfMemoryError("no room")
@@ -287,4 +292,4 @@ def test_out_of_memory_suggests_a_smaller_lane(lane: int, advice: str, monkeypat
 
 def test_the_point_model_requires_quadratic_data() -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*point.*quadratic"):
-        Trainer(Point(init=(1.0,)), LocalWork(), ragged((1,)), seed=7)
+        Trainer(Point(init=(1.0,)), LocalTrainingConfig(), ragged((1,)), seed=7)

@@ -11,15 +11,15 @@ import torch
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, Targets
+from fedsim.core import LocalTrainingConfig, TargetSpec
 from fedsim.data import Partitioned
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build
-from fedsim.task import Loss, usual_loss
-from fedsim.task.losses import catalogue
+from fedsim.models.modules.building import build_model
+from fedsim.task import Loss, choose_default_loss
+from fedsim.task.losses import get_catalog
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.huber import Huber
@@ -57,7 +57,7 @@ MODELS: dict[str, Model] = {"linear": Linear(), "mlp": Mlp(hidden=(8, 5)), "cnn"
 
 def trained(name: str, model: Model, lane: int, **options: Any) -> Any:
     loss, data = TASKS[name]
-    work = LocalWork(batch_size=4, lr=0.05, lane=lane, local_epochs=2, **options)
+    work = LocalTrainingConfig(batch_size=4, lr=0.05, lane=lane, local_epochs=2, **options)
     return Trainer(model, work, data, seed=7, loss=loss)
 
 
@@ -66,16 +66,16 @@ def trained(name: str, model: Model, lane: int, **options: Any) -> Any:
 @pytest.mark.parametrize("name", TASKS)
 def test_batched_training_equals_sequential_training(name: str, model: str, options: dict[str, Any]) -> None:
     lane, alone = (trained(name, MODELS[model], count, **options) for count in (5, 1))
-    by_hand = model != "cnn" and TASKS[name][0].stacked
+    by_hand = model != "cnn" and TASKS[name][0].has_analytic_gradient
     assert (lane.plan.kernel, alone.plan.kernel) == ("stack" if by_hand else "vmap", "sequential")
     assert_close(collect(lane, EVERYONE), collect(alone, EVERYONE))
 
 
-@pytest.mark.parametrize("name", [name for name, (loss, _) in TASKS.items() if loss.stacked])
+@pytest.mark.parametrize("name", [name for name, (loss, _) in TASKS.items() if loss.has_analytic_gradient])
 def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
     loss, data = TASKS[name]
     stack = trained(name, MODELS["mlp"], 7)
-    module = build(MODELS["mlp"], SHAPE, loss.outputs(Targets.of(data)))
+    module = build_model(MODELS["mlp"], SHAPE, loss.count_output_units(TargetSpec.from_data(data)))
     by_vmap = LaneKernel(VmapStepper(module, loss), stack.layout, data, stack.work, 7, torch.device("cpu"))
     assert_close(collect(stack, EVERYONE), by_vmap.train(stack.create_initial_model(), EVERYONE, 2))
 
@@ -85,12 +85,12 @@ def test_mean_and_weighted_loss_match_the_per_example_losses(name: str) -> None:
     loss, data = TASKS[name]
     stream = torch.Generator().manual_seed(1)
     y = torch.from_numpy(data.y[:6].copy())
-    output = torch.randn((6, loss.outputs(Targets.of(data))), generator=stream)
+    output = torch.randn((6, loss.count_output_units(TargetSpec.from_data(data))), generator=stream)
     scale = torch.rand(6, generator=stream)
-    each = loss.of(output, y)
+    each = loss.compute_per_example(output, y)
     assert each.shape == (6,)
-    torch.testing.assert_close(loss.mean(output, y), each.mean())
-    torch.testing.assert_close(loss.weighted(output, y, scale), (each * scale).sum())
+    torch.testing.assert_close(loss.compute_batch_mean(output, y), each.mean())
+    torch.testing.assert_close(loss.compute_weighted_sum(output, y, scale), (each * scale).sum())
 
 
 def test_a_loss_without_a_hand_written_derivative_uses_vmap() -> None:
@@ -99,11 +99,19 @@ def test_a_loss_without_a_hand_written_derivative_uses_vmap() -> None:
     assert "huber" in description
 
 
-@pytest.mark.parametrize("kind", catalogue())
+@pytest.mark.parametrize("kind", get_catalog())
 def test_the_default_loss_accepts_its_targets(kind: str) -> None:
-    for targets in (Targets((), 10), Targets((), 0), Targets((7,), 20), Targets((3,), 2), Targets((2, 2), 0)):
-        usual = usual_loss(targets)
-        assert usual.refusal(targets) is None
-        assert usual.outputs(targets) >= 1
-    loss = catalogue()[kind]()
-    assert any(loss.refusal(Targets(shape, classes)) is None for shape in ((), (4,)) for classes in (0, 2))
+    for targets in (
+        TargetSpec((), 10),
+        TargetSpec((), 0),
+        TargetSpec((7,), 20),
+        TargetSpec((3,), 2),
+        TargetSpec((2, 2), 0),
+    ):
+        usual = choose_default_loss(targets)
+        assert usual.find_target_mismatch(targets) is None
+        assert usual.count_output_units(targets) >= 1
+    loss = get_catalog()[kind]()
+    assert any(
+        loss.find_target_mismatch(TargetSpec(shape, classes)) is None for shape in ((), (4,)) for classes in (0, 2)
+    )

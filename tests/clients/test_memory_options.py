@@ -7,8 +7,8 @@ from numpy.testing import assert_allclose
 from torch import nn
 
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.core import LocalTrainingConfig, ScenarioError
+from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 
 CLIENTS = np.arange(2)
@@ -48,7 +48,9 @@ def masked_tokens():
 
 def trainer_of(model, data=None, **client) -> Trainer:
     data = data or {"dataset": "digits", "clients": 30}
-    return build(from_dict({"name": "memory", "rounds": 1, "data": data, "model": model, "client": client})).trainer
+    return build_experiment(
+        from_dict({"name": "memory", "rounds": 1, "data": data, "model": model, "client": client})
+    ).trainer
 
 
 def train(trainer):
@@ -86,13 +88,13 @@ def test_accumulated_batches_equal_one_large_batch(model, data):
 
 
 def test_steps_count_accumulated_batches_once():
-    assert LocalWork(batch_size=4, accumulate=2).steps(np.array([8, 9])).tolist() == [1, 2]
+    assert LocalTrainingConfig(batch_size=4, accumulate=2).count_steps(np.array([8, 9])).tolist() == [1, 2]
 
 
 def test_bfloat16_equals_a_plain_autocast_loop():
     options = {"local_steps": 2, "batch_size": 64, "lr": 0.5}  # One batch holds all examples of a client.
     scenario = {"name": "memory", "rounds": 1, "data": {"dataset": "digits", "clients": 30}, "model": custom("Blocks")}
-    experiment = build(from_dict(scenario | {"client": options | {"precision": "bfloat16"}}))
+    experiment = build_experiment(from_dict(scenario | {"client": options | {"precision": "bfloat16"}}))
     trainer, module = experiment.trainer, Blocks()
     start = trainer.create_initial_model()
     nn.utils.vector_to_parameters(torch.tensor(start), module.parameters())

@@ -14,13 +14,13 @@ import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from fedsim.clients.kernels.feed import ReusableMatrix, copy_to_tensor
-from fedsim.clients.numerics import pin_numerics
+from fedsim.clients.numerics import set_reproducible_numerics
 
 CPU = torch.device("cpu")
 
 
 def test_numerics_use_one_thread_and_one_mkl_branch() -> None:
-    found = pin_numerics()
+    found = set_reproducible_numerics()
     assert torch.get_num_threads() == found["threads"] == 1
     assert os.environ["MKL_CBWR"] in ("AVX2", "COMPATIBLE")
     assert found["mkl_cbwr"] in (os.environ["MKL_CBWR"], "AUTO")  # MKL has the AVX2 branch only on Intel processors.
@@ -58,7 +58,7 @@ def test_flower_telemetry_is_off_unless_the_user_enables_it(given: str | None) -
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc gives freed arrays back at once")
 def test_freed_memory_is_reused_by_the_next_step() -> None:
-    pin_numerics()
+    set_reproducible_numerics()
 
     def pages_made() -> int:
         before = getrusage(RUSAGE_SELF).ru_minflt
@@ -73,7 +73,7 @@ def test_a_long_product_does_not_depend_on_the_number_of_blas_threads() -> None:
     vector, matrix = generator.random(40), generator.random((40, 200_001))
     for threads in (1, 2, 3):
         with threadpool_limits(threads, user_api="blas"):
-            pin_numerics()
+            set_reproducible_numerics()
             assert {pool["num_threads"] for pool in threadpool_info() if pool["user_api"] == "blas"} == {1}
             products.add((vector @ matrix).tobytes())
     assert len(products) == 1

@@ -12,16 +12,16 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedsim import optimizers
-from fedsim.clients.batches import draw
+from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build
+from fedsim.models.modules.building import build_model
 from fedsim.models.point import Point
 from fedsim.optimizers.schedules.cosine import Cosine
 from fedsim.optimizers.schedules.step import Step
@@ -34,7 +34,7 @@ OPTIONS: dict[str, list[dict[str, Any]]] = {
     "adamw": [{"weight_decay": 0.1, "betas": (0.8, 0.95), "eps": 1e-3}, {}],
     "adagrad": [{"weight_decay": 0.1, "eps": 1e-3}, {}],
 }
-CASES = [(name, given) for name in optimizers.catalogue() for given in OPTIONS[name]]
+CASES = [(name, given) for name in optimizers.get_catalog() for given in OPTIONS[name]]
 TORCH_OPTIMIZERS: dict[str, Any] = {
     "sgd": torch.optim.SGD,
     "adam": torch.optim.Adam,
@@ -54,21 +54,26 @@ def close(got: npt.NDArray[np.float32], wanted: npt.NDArray[np.float32], toleran
 
 
 def train_with_torch_optim(
-    work: LocalWork, model: Model, shape: tuple[int, ...], start: npt.NDArray[np.float32], client: int, round: int
+    work: LocalTrainingConfig,
+    model: Model,
+    shape: tuple[int, ...],
+    start: npt.NDArray[np.float32],
+    client: int,
+    round: int,
 ) -> npt.NDArray[np.float32]:
     """Return the delta of a client trained by torch.optim and torch.nn.utils.clip_grad_norm_."""
     data = ragged(shape)
-    module = build(model, shape, 4)
+    module = build_model(model, shape, 4)
     torch.nn.utils.vector_to_parameters(torch.from_numpy(start.copy()), module.parameters())
     given = {key: getattr(work, key) for key in ("momentum", "nesterov", "weight_decay", "betas", "eps")}
-    own = optimizers.options(optimizers.catalogue()[work.optimizer])
+    own = optimizers.list_optimizer_options(optimizers.get_catalog()[work.optimizer])
     taken = {key: value for key, value in given.items() if key in own and value is not None}
     optimizer = TORCH_OPTIMIZERS[work.optimizer](module.parameters(), lr=work.lr, **taken)
-    batches = draw(work, 7, round, np.array([client]), data.num_examples[[client]])
+    batches = draw_batches(work, 7, round, np.array([client]), data.num_examples[[client]])
     for number, positions in enumerate(batches.positions[0], 1):
-        positions = positions[: batches.cuts.get_client_sizes(0)[number - 1]]
+        positions = positions[: batches.batch_sizes.get_client_sizes(0)[number - 1]]
         examples = data.rows(np.array([client]), positions[None])
-        optimizer.param_groups[0]["lr"] = work.rate(round, number)
+        optimizer.param_groups[0]["lr"] = work.get_lr(round, number)
         optimizer.zero_grad()
         cross_entropy(module(torch.from_numpy(examples.x[0])), torch.from_numpy(examples.y[0])).backward()
         if work.clip_norm is not None:
@@ -82,7 +87,7 @@ def train_with_torch_optim(
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
 def test_the_sequential_kernel_equals_torch_optim_exactly(name: str, given: dict[str, Any], clip: float | None) -> None:
     model, shape = Mlp(hidden=(5,)), (2, 3)
-    work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=1, local_epochs=3, clip_norm=clip, **given)
+    work = LocalTrainingConfig(optimizer=name, batch_size=4, lr=0.05, lane=1, local_epochs=3, clip_norm=clip, **given)
     trainer = Trainer(model, work, ragged(shape), seed=7)
     got = collect(trainer, EVERYONE, round=2)
     for client in (0, 1, 5):
@@ -99,7 +104,7 @@ def test_batched_training_equals_sequential_training(
     name: str, given: dict[str, Any], kernel: str, clip: float | None
 ) -> None:
     model, shape, lane = MODELS[kernel]
-    work = LocalWork(
+    work = LocalTrainingConfig(
         **{"optimizer": name, "batch_size": 4, "lr": 0.05, "lane": lane, "local_epochs": 2, "eps": 1e-3, **given}
         | ({"eps": None} if name == "sgd" else {}),
         clip_norm=clip,
@@ -108,23 +113,23 @@ def test_batched_training_equals_sequential_training(
     )
     got, wanted = (train(model, replace(work, lane=lane), ragged(shape), EVERYONE) for lane in (lane, 1))
     assert close(got.deltas, wanted.deltas)
-    assert (got.kept is None) == (wanted.kept is None)
-    if got.kept is not None and wanted.kept is not None:
-        np.testing.assert_allclose(got.kept, wanted.kept, rtol=1e-4, atol=1e-6)
+    assert (got.optimizer_state is None) == (wanted.optimizer_state is None)
+    if got.optimizer_state is not None and wanted.optimizer_state is not None:
+        np.testing.assert_allclose(got.optimizer_state, wanted.optimizer_state, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("kernel", MODELS)
-@pytest.mark.parametrize("name", optimizers.catalogue())
+@pytest.mark.parametrize("name", optimizers.get_catalog())
 def test_stored_optimizer_state_carries_over_to_the_next_round(name: str, kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data, clients = ragged(shape, np.array([3, 4, 2])), np.arange(3)
-    work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])
+    work = LocalTrainingConfig(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
+    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
-    np.testing.assert_allclose(second.kept, at_once.kept, rtol=1e-4, atol=1e-6)
+    np.testing.assert_allclose(second.optimizer_state, at_once.optimizer_state, rtol=1e-4, atol=1e-6)
     fresh = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas)
     assert not np.allclose(first.deltas + fresh.deltas, at_once.deltas, rtol=1e-3)
 
@@ -133,25 +138,25 @@ def test_stored_optimizer_state_carries_over_to_the_next_round(name: str, kernel
 def test_clients_with_different_step_counts_train_together(kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data = ragged(shape)
-    work = LocalWork(optimizer="adam", batch_size=4, lr=0.05, lane=lane, eps=1e-3)
+    work = LocalTrainingConfig(optimizer="adam", batch_size=4, lr=0.05, lane=lane, eps=1e-3)
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, EVERYONE)
-    assert first.kept is not None
-    assert first.kept[:, -1].tolist() == [2, 3, 1, 3, 0, 5, 2]
-    both = collect(trainer, EVERYONE, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
+    assert first.optimizer_state is not None
+    assert first.optimizer_state[:, -1].tolist() == [2, 3, 1, 3, 0, 5, 2]
+    both = collect(trainer, EVERYONE, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
     for client in (1, 4, 5):
         alone = collect(
             trainer,
             np.array([client]),
             params=(trainer.create_initial_model() + first.deltas)[client : client + 1],
-            kept=first.kept[client : client + 1],
+            kept=first.optimizer_state[client : client + 1],
         )
         assert close(both.deltas[[client]], alone.deltas)
 
 
 def quadratic(**work: Any) -> LaneResult:
     data = QuadraticData(np.array([[3.0, 4.0], [-6.0, 0.0]]), np.array([1.0, 2.0]), 0.0)
-    return collect(Trainer(Point(init=(0.0, 0.0)), LocalWork(**work), data, seed=1), np.arange(2))
+    return collect(Trainer(Point(init=(0.0, 0.0)), LocalTrainingConfig(**work), data, seed=1), np.arange(2))
 
 
 def test_a_clipped_step_has_the_length_it_is_clipped_to() -> None:
@@ -167,7 +172,7 @@ def test_the_proximal_term_is_clipped_and_weight_decay_is_not() -> None:
     data = QuadraticData(np.array([[2.0]]), np.array([1.0]), 0.0)
 
     def moved(**given: Any) -> float:
-        work = LocalWork(lr=1.0, local_steps=2, **given)
+        work = LocalTrainingConfig(lr=1.0, local_steps=2, **given)
         return float(collect(Trainer(Point(init=(0.0,)), work, data, seed=1), np.array([0])).deltas[0, 0])
 
     # step 1: 0 -> 1 (clipped to 1); step 2 at 1: gradient -1, pull 10 (1 - 0), clipped from 9 to 1 -> 0
@@ -182,15 +187,15 @@ def test_the_first_step_of_adam_is_as_long_as_the_rate() -> None:
 
 
 def test_a_schedule_by_step_counts_the_steps_of_each_round() -> None:
-    halving = LocalWork(lr=0.5, local_steps=3, schedule=Step(every=1, factor=0.5, by="step"))
+    halving = LocalTrainingConfig(lr=0.5, local_steps=3, schedule=Step(every=1, factor=0.5, by="step"))
     data = QuadraticData(np.array([[8.0]]), np.array([1.0]), 0.0)
     trainer = Trainer(Point(init=(0.0,)), halving, data, seed=1)
     # 0 -> 4 at 1/2, -> 5 at 1/4, -> 5.375 at 1/8, in every round
     assert [float(collect(trainer, np.array([0]), round=r).deltas[0, 0]) for r in (1, 9)] == [5.375, 5.375]
-    assert halving.constant_rate
-    by_round = LocalWork(lr=0.5, schedule=Step(every=2, factor=0.5))
-    assert [by_round.rate(round, step=7) for round in (1, 2, 3)] == [0.5, 0.5, 0.25]
-    assert not by_round.constant_rate
+    assert halving.has_constant_lr
+    by_round = LocalTrainingConfig(lr=0.5, schedule=Step(every=2, factor=0.5))
+    assert [by_round.get_lr(round, step=7) for round in (1, 2, 3)] == [0.5, 0.5, 0.25]
+    assert not by_round.has_constant_lr
 
 
 @pytest.mark.parametrize("lane", [1, 4])
@@ -209,6 +214,6 @@ def test_a_schedule_by_step_counts_the_steps_of_each_round() -> None:
 )
 def test_every_optimizer_option_changes_the_result(optimizer: str, option: dict[str, Any], lane: int) -> None:
     given = {"momentum": 0.5} if "nesterov" in option else {}
-    work = LocalWork(batch_size=4, lane=lane, optimizer=optimizer, **given)
+    work = LocalTrainingConfig(batch_size=4, lane=lane, optimizer=optimizer, **given)
     usual, other = (train(Linear(), one, ragged((6,)), EVERYONE) for one in (work, replace(work, **option)))
     assert not np.array_equal(usual.deltas, other.deltas)

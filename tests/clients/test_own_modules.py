@@ -14,31 +14,31 @@ from torch.nn import functional
 
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, ScenarioError
-from fedsim.models.config import OwnModule
+from fedsim.core import LocalTrainingConfig, ScenarioError
+from fedsim.models.config import CustomModel
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, flatten_module
+from fedsim.models.modules.building import build_model, flatten_module
 from tests.clients.fakes import COUNTS, collect, ragged
 from tests.models.own import Layers, LowRank, Normalised
 from tests.models.test_sequences import rows_of_tokens
 
-WORK = LocalWork(batch_size=4, lr=0.1, local_steps=3)
+WORK = LocalTrainingConfig(batch_size=4, lr=0.1, local_steps=3)
 EVERYONE = np.flatnonzero(COUNTS > 1)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Written(OwnModule):
+class Written(CustomModel):
     """A module that is written out in a test."""
 
     name: Literal["written"] = "written"
     make: Callable[[int, int], Any]
 
-    def module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         made: nn.Module = self.make(torch.Size(input_shape).numel(), num_classes)
         return made
 
 
-def trainer(model: OwnModule | Mlp, work: LocalWork = WORK, shape: tuple[int, ...] = (6,)) -> Trainer:
+def trainer(model: CustomModel | Mlp, work: LocalTrainingConfig = WORK, shape: tuple[int, ...] = (6,)) -> Trainer:
     return Trainer(model, work, ragged(shape), seed=7)
 
 
@@ -138,8 +138,8 @@ def pruned(features: int, classes: int) -> nn.Module:
     ],
     ids=lambda value: getattr(value, "which", getattr(value, "name", None)) or None,
 )
-def test_the_module_check_selects_the_right_kernel(model: OwnModule, kernel: str, reason: str) -> None:
-    found = trainer(model).plan
+def test_the_module_check_selects_the_right_kernel(model: CustomModel, kernel: str, reason: str) -> None:
+    found = trainer(model).kernel_choice
     assert (found.kernel, reason in found.reason) == (kernel, True), found
 
 
@@ -153,7 +153,7 @@ def test_the_module_check_selects_the_right_kernel(model: OwnModule, kernel: str
         Normalised(dropout=0.0, buffers="frozen"),
     ],
 )
-def test_batched_custom_modules_equal_sequential_training(model: OwnModule) -> None:
+def test_batched_custom_modules_equal_sequential_training(model: CustomModel) -> None:
     work = replace(WORK, local_steps=None, local_epochs=2, momentum=0.5, clip_norm=1.0)
     alone = collect(trainer(model, replace(work, lane=1)), EVERYONE)
     lane = collect(trainer(model, replace(work, lane=5)), EVERYONE)
@@ -162,11 +162,11 @@ def test_batched_custom_modules_equal_sequential_training(model: OwnModule) -> N
 
 
 @pytest.mark.parametrize("work", [WORK, replace(WORK, momentum=0.9)], ids=["plain", "momentum"])
-def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalWork) -> None:
+def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalTrainingConfig) -> None:
     own, shipped = trainer(Written(make=ByHand), work), trainer(Mlp(hidden=(64, 64)), work)
     start = own.create_initial_model()
-    assert own.plan.kernel == shipped.plan.kernel == "stack"
-    assert own.plan.lane == shipped.plan.lane
+    assert own.kernel_choice.kernel == shipped.kernel_choice.kernel == "stack"
+    assert own.kernel_choice.lane_size == shipped.kernel_choice.lane_size
     for client in EVERYONE:
         one = np.array([client])
         assert np.array_equal(collect(own, one, params=start).deltas, collect(shipped, one, params=start).deltas)
@@ -174,7 +174,7 @@ def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalWork) -> None:
 
 def test_the_module_check_does_not_change_the_module() -> None:
     model = Normalised()
-    assert np.array_equal(trainer(model).create_initial_model(), flatten_module(build(model, (6,), 4, 7)))
+    assert np.array_equal(trainer(model).create_initial_model(), flatten_module(build_model(model, (6,), 4, 7)))
 
 
 def test_draws_are_keyed_by_round_and_client_and_leave_the_global_generators_alone() -> None:
@@ -201,7 +201,7 @@ def test_a_single_example_is_normalized_by_the_running_statistics() -> None:
     model = trainer(Normalised(dropout=0.0), replace(WORK, local_steps=1, lane=1))
     one = np.array([2])  # This client has one example.
     found = collect(model, one)
-    module = build(Normalised(dropout=0.0), (6,), 4, 7)
+    module = build_model(Normalised(dropout=0.0), (6,), 4, 7)
     module.eval()
     x, y = (torch.from_numpy(np.array(part[0])) for part in vars(ragged((6,)).rows(one, np.array([[0]]))).values())
     gradients = torch.autograd.grad(functional.cross_entropy(module(x), y), list(module.parameters()))
@@ -235,7 +235,7 @@ def test_evaluation_is_in_eval_mode_with_the_buffers_of_the_model() -> None:
     found = evaluator.evaluate(params)
     assert evaluator.evaluate(params) == found
     made = trainer(model)
-    module = build(model, (6,), 4, 7)
+    module = build_model(model, (6,), 4, 7)
     tensors = {name: torch.from_numpy(np.array(value)) for name, value in made.to_state_dict(params).items()}
     module.load_state_dict(tensors)
     module.eval()

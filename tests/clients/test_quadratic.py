@@ -10,7 +10,7 @@ import pytest
 
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.data import QuadraticData
 from fedsim.models.point import Point
 from tests.clients.fakes import collect
@@ -29,7 +29,9 @@ def train(
     data: QuadraticData, start: list[float], clients: npt.NDArray[np.int64] = EVERYONE, **work: Any
 ) -> LaneResult:
     round, seed = work.pop("round", 1), work.pop("seed", 1)
-    return collect(Trainer(Point(init=tuple(start)), LocalWork(**work), data, seed=seed), clients, round=round)
+    return collect(
+        Trainer(Point(init=tuple(start)), LocalTrainingConfig(**work), data, seed=seed), clients, round=round
+    )
 
 
 def test_the_toy_example_is_exact() -> None:
@@ -52,7 +54,10 @@ def test_many_steps_are_gradient_descent_in_closed_form() -> None:
 def test_an_epoch_is_one_step(amount: dict[str, int], steps: int) -> None:
     data = quadratic()
     assert train(data, [4.0], **amount).steps.tolist() == [steps] * 3
-    assert Trainer(Point(init=(4.0,)), LocalWork(**amount), data, seed=1).predict_cost(EVERYONE).tolist() == [steps] * 3
+    assert (
+        Trainer(Point(init=(4.0,)), LocalTrainingConfig(**amount), data, seed=1).predict_client_costs(EVERYONE).tolist()
+        == [steps] * 3
+    )
 
 
 def test_momentum_decay_and_the_proximal_term_follow_their_recurrence() -> None:
@@ -63,9 +68,9 @@ def test_momentum_decay_and_the_proximal_term_follow_their_recurrence() -> None:
         velocity = 0.5 * velocity + (w - 6.0) + 0.25 * w + 2.0 * (w - w0)
         w -= 0.125 * 0.5 * velocity
     result = train(quadratic(), [4.0], lr=0.125, lr_decay=0.5, local_steps=3, round=2, **options)
-    assert result.kept is not None
+    assert result.optimizer_state is not None
     np.testing.assert_allclose(result.deltas[2, 0], w - w0, rtol=1e-7)
-    np.testing.assert_allclose(result.kept[2, 0], velocity, rtol=1e-7)
+    np.testing.assert_allclose(result.optimizer_state[2, 0], velocity, rtol=1e-7)
 
 
 def test_noise_has_the_variance_that_was_asked_for() -> None:

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
-from fedsim.core.client_hooks import Given
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
@@ -35,14 +35,18 @@ WORKS: dict[str, dict[str, Any]] = {
 
 def trainer(kernel: str, lane: int | None = None, **work: Any) -> Trainer:
     model, shape, usual = KERNELS[kernel]
-    made = Trainer(model, LocalWork(local_epochs=2, batch_size=4, lane=lane or usual, **work), ragged(shape), seed=7)
-    assert made.plan.kernel == ("sequential" if lane == 1 else kernel)
+    made = Trainer(
+        model, LocalTrainingConfig(local_epochs=2, batch_size=4, lane=lane or usual, **work), ragged(shape), seed=7
+    )
+    assert made.kernel_choice.kernel == ("sequential" if lane == 1 else kernel)
     return made
 
 
-def shifted(one: Trainer, scale: float = 0.5, pull: float = 0.0, rate: float = 1.0) -> Callable[[Ids], Given]:
+def shifted(
+    one: Trainer, scale: float = 0.5, pull: float = 0.0, rate: float = 1.0
+) -> Callable[[Ids], TrainingAdjustments]:
     rows = np.random.default_rng(5).standard_normal((len(COUNTS), one.layout.size)).astype(np.float32)
-    return lambda clients: Given(np.float32(scale) * rows[clients], None, pull, rate)
+    return lambda clients: TrainingAdjustments(np.float32(scale) * rows[clients], None, pull, rate)
 
 
 @each_kernel
@@ -66,14 +70,14 @@ def test_batched_and_sequential_kernels_apply_the_same_correction(kernel: str, w
 @each_kernel
 def test_the_strategys_proximal_term_equals_fedprox_exactly(kernel: str) -> None:
     pulled, proximal = trainer(kernel), trainer(kernel, proximal_mu=0.3)
-    one = collect(pulled, EVERYONE, given=lambda clients: Given(pull=0.3))
+    one = collect(pulled, EVERYONE, given=lambda clients: TrainingAdjustments(proximal_mu=0.3))
     assert one.deltas.tobytes() == collect(proximal, EVERYONE).deltas.tobytes()
 
 
 @each_kernel
 def test_a_learning_rate_factor_equals_a_scaled_learning_rate(kernel: str) -> None:
     half, slow = trainer(kernel, lr=0.5), trainer(kernel, lr=0.25)
-    one = collect(half, EVERYONE, given=lambda clients: Given(rate=0.5))
+    one = collect(half, EVERYONE, given=lambda clients: TrainingAdjustments(lr_factor=0.5))
     assert one.deltas.tobytes() == collect(slow, EVERYONE).deltas.tobytes()
 
 
@@ -83,14 +87,14 @@ def test_an_update_from_another_start_is_relative_to_the_global_model(kernel: st
     model = one.create_initial_model()
     elsewhere = model + np.random.default_rng(6).standard_normal((len(COUNTS), len(model))).astype(np.float32)
     from_there = collect(one, EVERYONE, params=elsewhere).deltas
-    moved = collect(one, EVERYONE, given=lambda clients: Given(start=elsewhere[clients])).deltas
+    moved = collect(one, EVERYONE, given=lambda clients: TrainingAdjustments(start=elsewhere[clients])).deltas
     np.testing.assert_allclose(moved, from_there + elsewhere - model, atol=1e-6)
 
 
 @each_kernel
 def test_the_full_gradient_covers_all_examples(kernel: str) -> None:
     one, (model, shape, _) = trainer(kernel, weight_decay=0.5), KERNELS[kernel]
-    work = LocalWork(local_epochs=1, batch_size=20, lr=0.01, weight_decay=0.5)
+    work = LocalTrainingConfig(local_epochs=1, batch_size=20, lr=0.01, weight_decay=0.5)
     whole = Trainer(model, work, ragged(shape), seed=7)
     steps = collect(whole, EVERYONE, params=one.create_initial_model()).deltas / -0.01
     np.testing.assert_allclose(one.compute_full_gradients(one.create_initial_model(), EVERYONE, 1), steps, atol=2e-4)

@@ -15,8 +15,8 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels import stack as softmaxes
 from fedsim.clients.kernels.stream import Lane, LaneBatcher, LaneResults
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork
-from fedsim.core.client_hooks import Given
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -45,8 +45,8 @@ def lanes_of(trainer: Trainer, draw: np.random.Generator, capacity: int, rounds:
     found = []
     for _ in range(4):
         clients = np.sort(draw.choice(CLIENTS, draw.integers(1, 9), replace=False))
-        assert trainer.cutter is not None, "a stack has no buffers"
-        (lane,) = trainer.cutter.split_into_lanes(params, clients, int(draw.integers(1, rounds + 1)))
+        assert trainer.lane_splitter is not None, "a stack has no buffers"
+        (lane,) = trainer.lane_splitter.split_into_lanes(params, clients, int(draw.integers(1, rounds + 1)))
         found.append(Lane(lane.kernel, lane.params, lane.clients, lane.round, capacity))
     return found
 
@@ -60,7 +60,7 @@ def assert_as_alone(lanes: list[Lane]) -> None:
     """Assert that each joined lane gets bitwise the same result as when it trains separately."""
     results = LaneBatcher().train(lanes)
     for number, lane in enumerate(lanes):
-        wanted = lane.train_separately(lane.training_inputs).at(np.arange(len(lane.clients)))
+        wanted = lane.train_separately(lane.adjustments).select_clients(np.arange(len(lane.clients)))
         (got,) = results.iterate_lanes(range(number, number + 1))
         assert_same(got, wanted)
 
@@ -78,7 +78,7 @@ def test_joined_lanes_of_several_runs_equal_separate_lanes(
     lanes: list[Lane] = []
     for batch_size in (4, 16):
         sets = [ragged(shape, draw.integers(low, 31, CLIENTS)) for low in (0, 30)]
-        work = LocalWork(batch_size=batch_size, lr=0.1, **AMOUNTS[amount], **options)
+        work = LocalTrainingConfig(batch_size=batch_size, lr=0.1, **AMOUNTS[amount], **options)
         trainers = [Trainer(model, work, data, seed) for data in sets for seed in (1, 2)]
         lanes += [lane for trainer in trainers for lane in lanes_of(trainer, draw, capacity)]
     assert_as_alone(lanes)
@@ -87,12 +87,12 @@ def test_joined_lanes_of_several_runs_equal_separate_lanes(
 def test_lanes_of_clients_without_examples_join_those_of_other_runs() -> None:
     data, lanes = ragged((6,), np.array([0, 9, 0, 5])), []
     for seed, cohorts in ((1, [[0]]), (2, [[2], [1, 3]])):
-        trainer = Trainer(Linear(), LocalWork(local_steps=2), data, seed)
-        assert trainer.cutter is not None
+        trainer = Trainer(Linear(), LocalTrainingConfig(local_steps=2), data, seed)
+        assert trainer.lane_splitter is not None
         lanes += [
             lane
             for ids in cohorts
-            for lane in trainer.cutter.split_into_lanes(trainer.create_initial_model(), np.array(ids), 1)
+            for lane in trainer.lane_splitter.split_into_lanes(trainer.create_initial_model(), np.array(ids), 1)
         ]
     assert_as_alone(lanes)
 
@@ -100,31 +100,31 @@ def test_lanes_of_clients_without_examples_join_those_of_other_runs() -> None:
 def test_joined_runs_keep_their_own_learning_rates() -> None:
     draw = np.random.default_rng(5)
     data = ragged((6,), np.full(CLIENTS, 20))
-    trainers = [Trainer(Linear(), LocalWork(lr=lr, local_steps=2), data, 1) for lr in (0.1, 0.01, 0.1)]
+    trainers = [Trainer(Linear(), LocalTrainingConfig(lr=lr, local_steps=2), data, 1) for lr in (0.1, 0.01, 0.1)]
     assert_as_alone([lane for trainer in trainers for lane in lanes_of(trainer, draw, 100)])
 
 
 def test_joined_lanes_keep_their_own_adjustments() -> None:
     draw = np.random.default_rng(4)
     trainer = Trainer(
-        Mlp(hidden=(33, 7)), LocalWork(local_steps=3, batch_size=6), ragged((13,), np.full(CLIENTS, 9)), 1
+        Mlp(hidden=(33, 7)), LocalTrainingConfig(local_steps=3, batch_size=6), ragged((13,), np.full(CLIENTS, 9)), 1
     )
     rows = draw.standard_normal((CLIENTS, trainer.layout.size)).astype(np.float32)
-    kinds: list[Callable[[Ids], Given] | None] = [
+    kinds: list[Callable[[Ids], TrainingAdjustments] | None] = [
         None,
-        lambda clients: Given(shift=rows[clients]),
-        lambda clients: Given(shift=rows[clients], pull=0.3),
-        lambda clients: Given(start=0.1 * rows[clients], rate=0.5),
+        lambda clients: TrainingAdjustments(shift=rows[clients]),
+        lambda clients: TrainingAdjustments(shift=rows[clients], proximal_mu=0.3),
+        lambda clients: TrainingAdjustments(start=0.1 * rows[clients], lr_factor=0.5),
     ]
     lanes = [lane for _ in range(3) for lane in lanes_of(trainer, draw, 200, rounds=1)]
-    assert_as_alone([replace(lane, given=kinds[number % 4]) for number, lane in enumerate(lanes)])
+    assert_as_alone([replace(lane, build_adjustments=kinds[number % 4]) for number, lane in enumerate(lanes)])
 
 
 @pytest.mark.parametrize("lane", [2, 5])
 def test_lane_size_does_not_matter_if_batches_fill_simd_vectors(lane: int) -> None:
     data = ragged((13,), np.arange(16, 29))
     some, all_of_them = (
-        Trainer(Mlp(hidden=(9,)), LocalWork(local_steps=3, batch_size=16, lane=length), data, 1)
+        Trainer(Mlp(hidden=(9,)), LocalTrainingConfig(local_steps=3, batch_size=16, lane=length), data, 1)
         for length in (lane, 13)
     )
     got, wanted = (collect(trainer, np.arange(13)) for trainer in (some, all_of_them))
@@ -133,19 +133,19 @@ def test_lane_size_does_not_matter_if_batches_fill_simd_vectors(lane: int) -> No
 
 def test_a_small_limit_on_pending_updates_changes_no_result(monkeypatch: pytest.MonkeyPatch) -> None:
     data = ragged((6,), np.full(CLIENTS, 20))
-    trainer = Trainer(Linear(), LocalWork(local_steps=1), data, 1)
-    monkeypatch.setattr("fedsim.clients.kernels.stream.WINDOW_BYTES", 4 * trainer.layout.size * 10)
+    trainer = Trainer(Linear(), LocalTrainingConfig(local_steps=1), data, 1)
+    monkeypatch.setattr("fedsim.clients.kernels.stream.MAX_PENDING_UPDATE_BYTES", 4 * trainer.layout.size * 10)
     draw = np.random.default_rng(1)
     assert_as_alone([lane for _ in range(4) for lane in lanes_of(trainer, draw, 100)])
 
 
 def test_an_error_is_raised_only_for_the_affected_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
     sets = [ragged((6,), np.full(CLIENTS, count)) for count in (20, 3)]
-    trainers = [Trainer(Linear(), LocalWork(local_steps=1), data, 1) for data in sets]
+    trainers = [Trainer(Linear(), LocalTrainingConfig(local_steps=1), data, 1) for data in sets]
     draw = np.random.default_rng(2)
     lanes = [lane for trainer in trainers for lane in lanes_of(trainer, draw, 100)]
     bad: Any = lanes[0].kernel
-    wanted = [lane.kernel.train(lane.params, lane.clients, lane.round).at(np.arange(len(lane.clients)))
+    wanted = [lane.kernel.train(lane.params, lane.clients, lane.round).select_clients(np.arange(len(lane.clients)))
               for lane in lanes[4:]]  # fmt: skip
 
     def broken(clients: Any, positions: Any) -> Any:
@@ -183,12 +183,12 @@ def assert_independent_of_grouping(
 
 
 def test_the_sequential_kernel_does_not_depend_on_grouping() -> None:
-    trainer = Trainer(Mlp(hidden=(8, 5)), LocalWork(lane=1, local_epochs=2, batch_size=4), ragged((2, 3)), 7)
+    trainer = Trainer(Mlp(hidden=(8, 5)), LocalTrainingConfig(lane=1, local_epochs=2, batch_size=4), ragged((2, 3)), 7)
     assert_independent_of_grouping(trainer._kernel, trainer.create_initial_model(), np.arange(7))
 
 
 def test_the_quadratic_kernel_does_not_depend_on_grouping() -> None:
     draw = np.random.default_rng(0)
     data = QuadraticData(draw.standard_normal((11, 5)), draw.random(11) + 0.5, 0.3)
-    trainer = Trainer(Point(init=(0.5,) * 5), LocalWork(local_steps=4, momentum=0.5), data, 7)
+    trainer = Trainer(Point(init=(0.5,) * 5), LocalTrainingConfig(local_steps=4, momentum=0.5), data, 7)
     assert_independent_of_grouping(trainer._kernel, trainer.create_initial_model(), np.arange(11))

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from fedsim.clients.batches import draw
-from fedsim.clients.kernels.stack import StackStepper
+from fedsim.clients.batches import draw_batches
+from fedsim.clients.kernels.stack import MlpStepper
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
-from fedsim.core import LocalWork, ScenarioError
-from fedsim.models.modules.building import build
+from fedsim.core import LocalTrainingConfig, ScenarioError
+from fedsim.models.modules.building import build_model
 from tests.clients.fakes import COUNTS, collect, full_except, ragged
 from tests.clients.test_own_modules import Written
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.*", "ignore:.*[Ss]pa
 WIDTH, CLASSES, SEED, ROUND = 6, 4, 7, 2
 DATA = ragged((WIDTH,))
 CLIENTS = np.flatnonzero(COUNTS > 1)
-DECAY = LocalWork(batch_size=4, lr=0.1, local_epochs=2, weight_decay=0.05, lane=3)
+DECAY = LocalTrainingConfig(batch_size=4, lr=0.1, local_epochs=2, weight_decay=0.05, lane=3)
 
 
 class Block(nn.Module):
@@ -218,17 +218,17 @@ def model_of(constructs: Sequence[Construct]) -> Written:
     return Written(make=lambda _, c: nn.Sequential(relu_layer(), *(one() for one in constructs), nn.Linear(WIDTH, c)))
 
 
-def plain_loop(model: Written, work: LocalWork, client: int) -> np.ndarray[Any, Any]:
+def plain_loop(model: Written, work: LocalTrainingConfig, client: int) -> np.ndarray[Any, Any]:
     """Return the update that a client makes with a new module and a `torch.optim` optimizer."""
-    module = build(model, (WIDTH,), CLASSES, SEED)
+    module = build_model(model, (WIDTH,), CLASSES, SEED)
     weights = list(module.parameters())
     start = torch.cat([weight.detach().reshape(-1) for weight in weights])
     options: dict[str, Any] = {"momentum": work.momentum} if work.optimizer == "sgd" else {"eps": work.eps}
     kind = {"sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "adagrad": "Adagrad"}[work.optimizer]
     optimizer = getattr(torch.optim, kind)(weights, lr=work.lr, weight_decay=work.weight_decay, **options)
     ids = np.array([client])
-    batches = draw(work, SEED, ROUND, ids, COUNTS[ids])
-    for step, size in enumerate(batches.cuts.get_client_sizes(0)):
+    batches = draw_batches(work, SEED, ROUND, ids, COUNTS[ids])
+    for step, size in enumerate(batches.batch_sizes.get_client_sizes(0)):
         rows = DATA.rows(ids, batches.positions[:, step, :size])
         optimizer.zero_grad()
         functional.cross_entropy(module(torch.tensor(rows.x[0])), torch.tensor(rows.y[0])).backward()  # type: ignore[no-untyped-call]
@@ -238,14 +238,14 @@ def plain_loop(model: Written, work: LocalWork, client: int) -> np.ndarray[Any, 
     return (torch.cat([weight.detach().reshape(-1) for weight in weights]) - start).numpy()
 
 
-def assert_equals_plain_loop(model: Written, work: LocalWork) -> str:
+def assert_equals_plain_loop(model: Written, work: LocalTrainingConfig) -> str:
     """Compare the sequential kernel and the kernel for lanes with the plain loop, and return the name of the second."""
     expected = np.stack([plain_loop(model, work, int(client)) for client in CLIENTS])
     for lane in (1, work.lane):
         trainer = Trainer(model, replace(work, lane=lane), DATA, SEED)
         actual = collect(trainer, CLIENTS, ROUND).deltas
-        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=2e-6, err_msg=str(trainer.plan))
-    return trainer.plan.kernel
+        np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=2e-6, err_msg=str(trainer.kernel_choice))
+    return trainer.kernel_choice.kernel
 
 
 @pytest.mark.parametrize("construct", CONSTRUCTS, ids=lambda one: one.__name__)
@@ -278,7 +278,7 @@ def test_random_modules_train_as_in_a_plain_loop(seed: int) -> None:
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_a_parameter_without_gradient_does_not_decay_under_fedprox(optimizer: Any, lane: int) -> None:
     trainer = Trainer(model_of([Unused]), replace(DECAY, optimizer=optimizer, proximal_mu=0.1, lane=lane), DATA, SEED)
-    updates = trainer.layout.views(collect(trainer, CLIENTS).deltas)
+    updates = trainer.layout.split_into_views(collect(trainer, CLIENTS).deltas)
     assert not updates["1.spare"].any()
     assert updates["1.layer.weight"].all()
 
@@ -316,7 +316,7 @@ def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct)
     assert np.array_equal(together[-1], alone[0])
 
 
-@pytest.mark.parametrize(("stepper", "construct"), [(StackStepper, relu_layer), (VmapStepper, Block)])
+@pytest.mark.parametrize(("stepper", "construct"), [(MlpStepper, relu_layer), (VmapStepper, Block)])
 @pytest.mark.parametrize("fault", ["wrong", "raises"])
 def test_a_faulty_kernel_is_replaced_before_training(
     stepper: Any, construct: Construct, fault: str, monkeypatch: pytest.MonkeyPatch
@@ -339,7 +339,7 @@ def test_a_module_that_no_kernel_reproduces_gets_a_warning(caplog: pytest.LogCap
         def forward(self, x: Tensor) -> Tensor:
             return super().forward(x * stream.uniform(1, 9))
 
-    assert Trainer(model_of([Unrepeatable]), DECAY, DATA, SEED).plan.kernel == "sequential"
+    assert Trainer(model_of([Unrepeatable]), DECAY, DATA, SEED).kernel_choice.kernel == "sequential"
     assert [record.name for record in caplog.records] == ["fedsim.clients.kernels.reference"]
 
 

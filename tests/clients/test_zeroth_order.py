@@ -12,7 +12,7 @@ import pytest
 import fedsim
 from fedsim.clients.works.zeroth_order import ZerothOrderWork
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment.assembly import build
+from fedsim.engine.experiment.assembly import build_experiment
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import from_dict
 from fedsim.study.checking import check
@@ -165,8 +165,8 @@ def test_incompatible_options_are_rejected(changes: dict[str, Any], text: str) -
 def test_a_model_with_changing_buffers_is_rejected_before_the_run() -> None:
     scenario = from_dict(SCENARIO)
     with pytest.raises(ScenarioError, match=r"client\.work: .*model\.buffers: frozen"):
-        build(replace(scenario, model=Normalised()))
-    build(replace(scenario, model=Normalised(buffers="frozen")))
+        build_experiment(replace(scenario, model=Normalised()))
+    build_experiment(replace(scenario, model=Normalised(buffers="frozen")))
 
 
 @pytest.mark.slow

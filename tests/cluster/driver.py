@@ -15,7 +15,7 @@ from pathlib import Path
 import ray
 
 from fedsim.backends.ray.session import open_ray_session
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from fedsim.scenario import from_dict
 
 
@@ -33,7 +33,7 @@ def main(scenario: str, out: str, address: str, machines: int, hold: int) -> Non
 
     with open_ray_session(address, 1) as opened:
         wait(f"{machines} machines", lambda: sum(node["Alive"] for node in ray.nodes()) >= machines)
-        run = execute(from_dict(json.loads(Path(scenario).read_text())), out=out, at=at, ray=opened)
+        run = execute_run(from_dict(json.loads(Path(scenario).read_text())), out=out, on_phase=at, ray=opened)
     report(f"done {json.dumps(run.summary)}")
 
 

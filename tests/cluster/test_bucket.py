@@ -113,7 +113,7 @@ def test_a_bucket_that_is_deleted_during_a_run_is_not_created_again(s3: Any, url
     Path("file").write_text("x")
     s3.rmdir(bucket := url.split("/")[2])
     with pytest.raises(DiskError):
-        CheckpointURL(url).put(Path("file"), "file")
+        CheckpointURL(url).upload_file(Path("file"), "file")
     assert bucket not in s3.ls("")
 
 

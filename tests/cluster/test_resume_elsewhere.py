@@ -35,11 +35,11 @@ def test_the_address_and_the_hosts_may_be_edited_but_not_the_nodes(tmp_path: Pat
         first, second = (f"127.0.0.1:{closed.getsockname()[1]}" for closed in (old, new))
         with pytest.raises(ClusterLostError, match=first):
             fedsim.run(SCENARIO, out=folder, engine={"kind": "ray", "nodes": 4, "hosts": 2, "address": first})
-        before = read_previous_run(folder).hash
+        before = read_previous_run(folder).scenario_hash
         edit(address=second, hosts=3, capacity_timeout_s=10)
         with pytest.raises(ClusterLostError, match=second):
             fedsim.resume(folder)
-    assert read_previous_run(folder).hash == before
+    assert read_previous_run(folder).scenario_hash == before
     edit(nodes=3)
     with pytest.raises(ScenarioError, match=r"engine\.nodes"):
         fedsim.resume(folder)

@@ -95,6 +95,6 @@ def test_a_machine_that_leaves_during_the_check_is_skipped(error: Exception, mon
 
 def test_unresponsive_machine_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     mock_cluster(monkeypatch, {OTHER: {"CPU": 1.0}}, Mock(side_effect=GetTimeoutError()))
-    monkeypatch.setattr(version_check, "CHECK_S", 0.0)
+    monkeypatch.setattr(version_check, "REPORT_TIMEOUT_S", 0.0)
     with pytest.raises(ClusterLostError, match="machine c "):
         check_versions()

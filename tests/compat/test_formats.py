@@ -18,12 +18,12 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.cards.files import CARD_FORMAT, read_result
+from fedsim.analysis.cards.files import CARD_FORMAT, read_card_json
 from fedsim.cli import main
 from fedsim.core.formats import NewerFormatError, VersionedFormat
-from fedsim.core.state import OUTLINE, pack_state, restore
+from fedsim.core.state import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.local import CHECKPOINT_FORMAT
-from fedsim.engine.run.folder import RUN_FORMAT, FolderNote
+from fedsim.engine.run.folder import RUN_FORMAT, RunMetadata
 from fedsim.metrics.spool import Spool
 
 Unpack = Callable[[str], Path]
@@ -43,7 +43,7 @@ def test_a_resumed_run_is_written_in_the_current_formats(release: str, unpack: U
     unpack(release)
     folder = fedsim.resume("runs/exact", rounds=6).folder
     assert json.loads((folder / ".run.json").read_text())["format"] == RUN_FORMAT.version
-    assert FolderNote.read(folder).first_format == 1
+    assert RunMetadata.read(folder).first_format == 1
     saved = folder / "checkpoints/round-00000006"
     assert json.loads((saved / "manifest.json").read_text())["format"] == CHECKPOINT_FORMAT.version
     with np.load(saved / "state.npz") as arrays:
@@ -52,7 +52,7 @@ def test_a_resumed_run_is_written_in_the_current_formats(release: str, unpack: U
 
 def test_a_card_result_of_an_earlier_release_opens(unpack: Unpack) -> None:
     unpack("0.2")
-    found = read_result(Path("runs/card"))
+    found = read_card_json(Path("runs/card"))
     assert (found["format"], found["title"]) == (CARD_FORMAT.version, "A small card")
 
 
@@ -120,8 +120,8 @@ def test_a_stored_dataclass_may_be_renamed_or_gain_a_field() -> None:
     class Original:
         only_here: int
 
-    assert restore(Renamed(0), pack_state(Original(1))) == Renamed(1, 7)
-    assert restore((), pack_state((Original(1),)), [__name__]) == (Renamed(1, 7),)
+    assert restore_state(Renamed(0), pack_state(Original(1))) == Renamed(1, 7)
+    assert restore_state((), pack_state((Original(1),)), [__name__]) == (Renamed(1, 7),)
 
 
 NEXT_RELEASE = """

@@ -207,4 +207,4 @@ def test_kernels_take_the_keyword_velocity(data: str, lane: int) -> None:
         return trainer._kernel.train(start, clients, 1, **keyword).deltas.tolist()
 
     assert deltas(velocity=velocity.copy()) == deltas(kept=velocity.copy()) != deltas()
-    assert LaneResult(clients, velocity, np.zeros(1), clients, clients, velocity=velocity).kept is velocity
+    assert LaneResult(clients, velocity, np.zeros(1), clients, clients, velocity=velocity).optimizer_state is velocity

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import fedsim
-from fedsim.engine.run.folder import FolderNote
+from fedsim.engine.run.folder import RunMetadata
 from tests.compat.freeze import RELEASES
 
 Unpack = Callable[[str], Path]
@@ -24,14 +24,14 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run_ids() -> dict[Path, str]:
-    return {path.parent: FolderNote.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
+    return {path.parent: RunMetadata.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
 
 
 def compare(**options: Any) -> list[bool]:
     """Repeat the stored comparison, and return for each run whether it was recognized."""
     found = fedsim.compare("compare.yaml", **{"seeds": 2, "parallel": 1} | options)
     assert all(entry.outcome.status == "completed" for entry in found.entries)
-    return [entry.outcome.recognised for entry in found.entries]
+    return [entry.outcome.was_reused for entry in found.entries]
 
 
 @each_release
@@ -41,7 +41,7 @@ def test_a_repeated_study_finds_its_folder_and_its_runs(release: str, unpack: Un
     for _ in range(2):
         assert compare() == [True] * 4
         points = fedsim.sweep("sweep.yaml", parallel=1).points
-        assert [point.outcome is not None and point.outcome.recognised for point in points] == [True] * 2
+        assert [point.outcome is not None and point.outcome.was_reused for point in points] == [True] * 2
     assert run_ids() == before
 
 
@@ -76,5 +76,5 @@ def test_a_run_with_a_corrected_result_is_trained_again_with_a_reason(unpack: Un
     shutil.move("runs/fednova", "runs/study/seed-3-0123abcd")
     (point,) = fedsim.sweep("fednova.yaml", sweep={"seed": [3]}, out="runs/study", parallel=1).points
     assert point.outcome is not None
-    assert not point.outcome.recognised
-    assert "FedNova" in point.outcome.anew
+    assert not point.outcome.was_reused
+    assert "FedNova" in point.outcome.rerun_reason

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from tests.compat import surface
 from tests.compat.freeze import RELEASES
 
@@ -113,7 +113,7 @@ def test_keys_added_since_the_last_release_are_marked_later() -> None:
         for key in fields(surface.resolve(name))
         if key in surface.keys_of(surface.resolve(name))
         and key.name not in before
-        and not LATER.items() <= key.metadata.items()
+        and not ADDED_LATER.items() <= key.metadata.items()
     ]
     assert unmarked == []
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
-from fedsim.conformance import CLAIMED, LAWS, PROCESS_LAWS
+from fedsim.conformance import CORRECTION_CLAIM_CHECKS, PARTICIPATION_CHECKS, RULE_CHECKS
 from fedsim.core import Rule
 from fedsim.participation import Participation
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -18,8 +18,7 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.plugins.reference import resolve_reference
-from fedsim.strategies import catalogue
+from fedsim.strategies import get_catalog
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
@@ -338,12 +337,12 @@ PROCESSES = {
 }
 
 
-@pytest.mark.parametrize("process", mark_full_except(PROCESSES, "bernoulli", "markov", "cyclic"))
-def test_built_in_processes_pass_the_checks(process: Participation) -> None:
-    assert [verdict for law in PROCESS_LAWS if not (verdict := law(process.process)).holds] == []
+@pytest.mark.parametrize("process", PROCESSES.values(), ids=PROCESSES)
+def test_built_in_processes_keep_the_laws(process: Participation) -> None:
+    assert [verdict for law in PARTICIPATION_CHECKS if not (verdict := law(process.process)).holds] == []
 
 
-FORMS: dict[str, Rule] = {name: kind() for name, kind in catalogue().items() if issubclass(kind, Rule)} | {
+FORMS: dict[str, Rule] = {name: kind() for name, kind in get_catalog().items() if issubclass(kind, Rule)} | {
     "fedavg-ip": FedAvg(normalise="inverse_probability"),
     "fedvarp-ip": FedVARP(normalise="inverse_probability"),
     "fedstale-auto": FedStale(beta="auto"),
@@ -352,13 +351,13 @@ FORMS: dict[str, Rule] = {name: kind() for name, kind in catalogue().items() if 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS)
-def test_built_in_rules_pass_the_checks(rule: Rule) -> None:
-    assert [verdict for law in (*LAWS, *CLAIMED[:-1]) if not (verdict := law(rule)).holds] == []
+def test_built_in_rules_keep_what_they_claim(rule: Rule) -> None:
+    assert [verdict for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS[:-1]) if not (verdict := law(rule)).holds] == []
 
 
-def test_verdict_has_the_name_of_its_check() -> None:
-    for law in (*LAWS, *CLAIMED):
-        assert law(FedAvg()).law == describe_check(law)[0]
+def test_a_law_says_its_own_name() -> None:
+    for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS):
+        assert law(FedAvg()).name == describe_check(law)[0]
 
 
 @pytest.mark.slow

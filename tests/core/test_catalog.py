@@ -18,7 +18,7 @@ from fedsim.core import ScenarioError
 from fedsim.data import partitions
 from fedsim.metrics import METRICS, config, measured, registry, sinks
 from fedsim.participation import processes
-from fedsim.scenario import from_dict, schema_text
+from fedsim.scenario import dump_json_schema, from_dict
 
 STRATEGY = """
 from dataclasses import dataclass
@@ -153,13 +153,19 @@ SCENARIO: dict[str, Any] = {
 
 @pytest.fixture
 def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
-    """Return a function that adds a module to a package, in a temporary folder."""
-    catalogues = (strategies.catalogue, processes.catalogue, data.catalogue, partitions.catalogue, models.catalogue)
+    """Let a room have one more file, in a folder of its own."""
+    catalogues = (
+        strategies.get_catalog,
+        processes.catalogue,
+        data.get_catalog,
+        partitions.get_catalog,
+        models.get_catalog,
+    )
 
     def forget() -> None:
-        for catalogue in (*catalogues, config.catalogue):
+        for catalogue in (*catalogues, config.discover_sink_configs):
             catalogue.cache_clear()
-        registry.collect()
+        registry.load_builtin_metrics()
         from fedsim.scenario.types import get_allowed_values, get_config_keys, map_keys_to_paths
 
         map_keys_to_paths.cache_clear()
@@ -203,7 +209,7 @@ def test_new_module_is_discovered_validated_and_run(
         from_dict(scenario)
     add(package, name, text)
     assert fedsim.run(scenario, out=tmp_path / "run").status == "completed"
-    assert f'"{name}"' in schema_text()
+    assert f'"{word}"' in dump_json_schema()
     with pytest.raises(ScenarioError, match="unknown"):
         from_dict({**scenario, "strategy": {**scenario.get("strategy", {"name": "fedavg"}), "unknown": 1}})
 

@@ -96,7 +96,7 @@ def test_psutil_gives_the_same_results_as_proc(tmp_path: Path, monkeypatch: pyte
 def test_leftover_ray_processes_are_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = str(tmp_path / "session")
     command = [sys.executable, "-c", "print(flush=True); input()", "ray"]
-    environment = os.environ | {reaper.MARK: folder}
+    environment = os.environ | {reaper.SESSION_VARIABLE: folder}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as child:
         assert child.stdout is not None
         child.stdout.readline()
@@ -113,7 +113,7 @@ def test_leftover_ray_processes_are_killed_without_proc(tmp_path: Path, monkeypa
     monkeypatch.setattr(reaper, "PROC", Path("/none"))
     folder = tmp_path / "session"
     folder.mkdir()
-    monkeypatch.setenv(reaper.MARK, str(folder))
+    monkeypatch.setenv(reaper.SESSION_VARIABLE, str(folder))
     with subprocess.Popen([sys.executable, "-c", "input()", "ray"], stdin=subprocess.PIPE) as left:
         with _start_reaper(folder) as watcher:
             watcher.communicate()

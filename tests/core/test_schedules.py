@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from fedsim.optimizers.schedules import Schedule, catalogue
+from fedsim.optimizers.schedules import Schedule, get_catalog
 from fedsim.optimizers.schedules.constant import Constant
 from fedsim.optimizers.schedules.cosine import Cosine
 from fedsim.optimizers.schedules.inverse_sqrt import InverseSqrt
@@ -36,9 +36,9 @@ CLOSED: dict[str, Callable[[int], float]] = {
 }
 
 
-@pytest.mark.parametrize("kind", catalogue())
-def test_schedule_matches_its_closed_form(kind: str) -> None:
-    rates = [EXAMPLES[kind].rate(0.4, count) for count in range(1, 30)]
+@pytest.mark.parametrize("kind", get_catalog())
+def test_a_schedule_is_its_closed_form_and_starts_at_the_rate_given(kind: str) -> None:
+    rates = [EXAMPLES[kind].get_lr(0.4, count) for count in range(1, 30)]
     assert rates[0] == 0.4
     assert rates == pytest.approx([CLOSED[kind](count) for count in range(1, 30)], rel=1e-12)
 
@@ -53,6 +53,6 @@ def test_schedule_matches_the_pytorch_scheduler(kind: str) -> None:
     }
     theirs = makers[kind]()
     for count in range(1, 8):
-        assert optimizer.param_groups[0]["lr"] == pytest.approx(EXAMPLES[kind].rate(0.4, count), rel=1e-9)
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(EXAMPLES[kind].get_lr(0.4, count), rel=1e-9)
         optimizer.step()
         theirs.step()

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from fedsim.core.state import UnsavableError, flatten, pack_state, restore
+from fedsim.core.state import UnsavableError, flatten_state, pack_state, restore_state
 from fedsim.renamed import RENAMED
 
 
@@ -63,13 +63,13 @@ def same(one: Any, other: Any) -> bool:
 def test_state_is_restored_after_its_type_or_size_changed(first: Any, later: Any) -> None:
     saved = pack_state(RuleState(later, 3))
     assert not any(array.dtype.hasobject for array in saved.values())  # which numpy would pickle
-    found = restore(RuleState(first), saved)
-    assert same(found, RuleState(later, 3)), found
+    found = restore_state(Held(first), saved)
+    assert same(found, Held(later, 3)), found
 
 
 def test_arrays_without_an_outline_take_the_structure_of_the_template() -> None:
-    saved = flatten(RuleState({"m": np.ones(2)}, 3))
-    assert same(restore(RuleState({"m": np.zeros(2)}), saved), RuleState({"m": np.ones(2)}, 3))
+    saved = flatten_state(Held({"m": np.ones(2)}, 3))
+    assert same(restore_state(Held({"m": np.zeros(2)}), saved), Held({"m": np.ones(2)}, 3))
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_unsavable_value_is_named_in_the_error(value: Any, pattern: str) -> None
         pack_state(RuleState(value))
 
 
-def test_none_may_become_a_dataclass() -> None:
-    found = restore(RuleState(None), pack_state(RuleState({"one": RuleState(np.ones(2), 1)}, 3)))
-    assert same(found, RuleState({"one": RuleState(np.ones(2), 1)}, 3))
+def test_a_part_that_begins_as_nothing_may_become_a_dataclass() -> None:
+    found = restore_state(Held(None), pack_state(Held({"one": Held(np.ones(2), 1)}, 3)))
+    assert same(found, Held({"one": Held(np.ones(2), 1)}, 3))
 
 
 @dataclass(frozen=True)
@@ -103,6 +103,6 @@ class Twin:
 def test_renamed_dataclass_is_found_by_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
     saved = pack_state([make_dataclass("OldTwin", [(field.name, Any) for field in fields(Twin)])(1.5, 2)])
     with pytest.raises(TypeError):
-        restore([], saved, [__name__])
+        restore_state([], saved, [__name__])
     monkeypatch.setitem(RENAMED, __name__, {"OldTwin": "Twin"})
-    assert restore([], saved, [__name__]) == [Twin(1.5, 2)]
+    assert restore_state([], saved, [__name__]) == [Twin(1.5, 2)]

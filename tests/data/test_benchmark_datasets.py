@@ -19,8 +19,8 @@ from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.images.cifar import Cifar
 from fedsim.data.images.femnist import Femnist
 from fedsim.data.reading.roles import collect_speeches
-from fedsim.data.sources import catalogue
-from fedsim.scenario import from_dict, read_inputs, scenario_hash
+from fedsim.data.sources import get_catalog
+from fedsim.scenario import from_dict, hash_input_files, scenario_hash
 from tests.data.conftest import numbered
 
 PLAY = """THE TWO
@@ -65,7 +65,7 @@ def plays(cache: Path) -> Path:
     """Write one play with the roles Ann and Bob, and leave all other plays empty."""
     folder = cache / "shakespeare"
     folder.mkdir()
-    for place, name in enumerate(catalogue()["shakespeare"].files):
+    for place, name in enumerate(get_catalog()["shakespeare"].files):
         play = PLAY.format(ann="abc\n" * 50, more="more " * 10, bob="xyz " * 50)
         (folder / name).write_bytes((play if place == 0 else "ACT I.\n").replace("\n", "\r\n").encode())
     return folder
@@ -92,8 +92,8 @@ def test_each_role_with_enough_text_is_a_client(plays: Path) -> None:
 
 
 def test_a_window_that_the_shortest_role_cannot_fill_is_reported() -> None:
-    assert not [*Shakespeare(window=95).problems()]
-    (key, message), *_ = Shakespeare(window=96).problems()
+    assert not [*Shakespeare(window=95).find_problems()]
+    (key, message), *_ = Shakespeare(window=96).find_problems()
     assert key == "window"
     assert re.search(r"\b120\b.*\b96\b", message)
 
@@ -120,12 +120,12 @@ def test_a_dataset_must_be_downloaded_and_is_hashed(name: str, cache: Path) -> N
     with pytest.raises(ScenarioError, match=rf"data\.dataset: .*`fedsim data get {name}`"):
         from_dict(config, {})
     (cache / name).mkdir()
-    for file in catalogue()[name].files:
+    for file in get_catalog()[name].files:
         (cache / name / file).write_text("one")
     scenario = from_dict(config, {})
-    before = scenario_hash(scenario, read_inputs(scenario))
-    (cache / name / next(iter(catalogue()[name].files))).write_text("another")
-    assert scenario_hash(scenario, read_inputs(scenario)) != before
+    before = scenario_hash(scenario, hash_input_files(scenario))
+    (cache / name / next(iter(get_catalog()[name].files))).write_text("another")
+    assert scenario_hash(scenario, hash_input_files(scenario)) != before
 
 
 def write_leaf_file(path: Path, users: dict[str, int], changed: dict[str, Any] | None = None) -> None:
@@ -183,9 +183,9 @@ def test_a_file_that_is_not_femnist_is_reported(changed: dict[str, Any], message
 
 
 def test_a_folder_without_json_is_reported(tmp_path: Path) -> None:
-    ((_, absent),) = Femnist(path="x").problems_in(str(tmp_path))
+    ((_, absent),) = Femnist(path="x").find_problems_in(str(tmp_path))
     assert absent.startswith(f"{tmp_path}/x ")
-    ((_, empty),) = Femnist(path=".").problems_in(str(tmp_path))
+    ((_, empty),) = Femnist(path=".").find_problems_in(str(tmp_path))
     assert ".json" in empty
 
 

@@ -18,7 +18,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.plugin import EXTENSION_POINT, get_partitioning_keys, holds_examples
+from fedsim.data.plugin import EXTENSION_POINT, contains_examples, get_partitioning_keys
 from fedsim.data.reading.conversion import convert_dataset
 from fedsim.data.reading.frames import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
@@ -87,7 +87,7 @@ def test_every_accepted_form_equals_plain_arrays(kind: str) -> None:
     assert wanted.test is not None
     np.testing.assert_array_equal(data.test.x, wanted.test.x)
     np.testing.assert_array_equal(data.test.y, wanted.test.y)
-    assert holds_examples(found)
+    assert contains_examples(found)
     assert hash_examples(found) != ""
 
 
@@ -122,7 +122,7 @@ def test_a_list_of_clients_may_have_a_global_test_set(kind: str) -> None:
     assert data.num_examples.tolist() == [10, 20]
     assert data.test is not None
     np.testing.assert_array_equal(data.test.x, X_TEST)
-    assert kind == "with lists" or (holds_examples(found) and not get_partitioning_keys(found))
+    assert kind == "with lists" or (contains_examples(found) and not get_partitioning_keys(found))
 
 
 def test_arrays_may_include_client_ids_and_local_test_sets() -> None:
@@ -203,7 +203,7 @@ def test_keys_that_do_not_fit_the_examples_are_reported() -> None:
     with pytest.raises(ScenarioError, match=r"data.layout: .* \(30, 3\)"):
         load((X, Y), layout="channels_last")
     with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
-        load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.catalogue()["dirichlet"](alpha=1.0))
+        load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.get_catalog()["dirichlet"](alpha=1.0))
     with pytest.raises(ScenarioError, match=r"data\.features\.0: .*'kind'.*'ant'"):
         load(frame(), label="a", features=("kind",))
 
@@ -301,7 +301,7 @@ def test_a_hugging_face_dataset_gives_its_columns() -> None:
         data, wanted = load(found, features=("v",)), load((X, Y))
         np.testing.assert_array_equal(data.x, wanted.x)
         np.testing.assert_array_equal(data.y, wanted.y)
-        assert holds_examples(found)
+        assert contains_examples(found)
     flat = Hub(a=X[:, 0], word=WORDS[Y], b=X[:, 1], label=Y)
     np.testing.assert_array_equal(load(flat).x, X[:, :2])
     with pytest.raises(ScenarioError, match="the column 'v' holds arrays"):

@@ -9,8 +9,8 @@ from torch import nn
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.data.reading.dict_inputs import pack_parts
-from fedsim.models.modules.calling import adapt_calls
+from fedsim.data.reading.dict_inputs import pack_and_pad_inputs
+from fedsim.models.modules.calling import add_input_output_hooks
 
 SCENARIO = {
     "name": "dict",
@@ -103,8 +103,8 @@ def test_token_targets_of_different_lengths_are_masked(tmp_path):
 
 def test_padding_is_kept_if_it_has_unmasked_targets():
     inputs = tokenize(ROWS)
-    assert not pack_parts([(inputs, inputs["input_ids"])])[1].padded
-    assert pack_parts([(inputs, np.where(inputs["attention_mask"], inputs["input_ids"], -100))])[1].padded
+    assert not pack_and_pad_inputs([(inputs, inputs["input_ids"])])[1].padded
+    assert pack_and_pad_inputs([(inputs, np.where(inputs["attention_mask"], inputs["input_ids"], -100))])[1].padded
 
 
 def test_each_field_keeps_its_type_and_shape():
@@ -113,8 +113,8 @@ def test_each_field_keeps_its_type_and_shape():
             return inputs
 
     inputs = {"image": torch.rand(3, 1, 2, 2), "id": torch.tensor([5, 2**24, 0]), "flag": torch.rand(3, 2) > 0.5}
-    ((x, _),), fields = pack_parts([(inputs, [0, 1, 0])])
-    adapt_calls(module := Echo(), fields)
+    ((x, _),), fields = pack_and_pad_inputs([(inputs, [0, 1, 0])])
+    add_input_output_hooks(module := Echo(), fields)
     torch.testing.assert_close(module(torch.from_numpy(x)), inputs, rtol=0, atol=0)
 
 

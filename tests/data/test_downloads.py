@@ -20,7 +20,7 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.data.sources import Source, catalogue
+from fedsim.data.sources import Source, get_catalog
 from fedsim.scenario import from_dict, scenario_hash
 from tests.data.conftest import idx_bytes
 from tests.data.test_sources import tar, wheel
@@ -68,7 +68,7 @@ def idx_file(name: str) -> bytes:
 
 def published(name: str, server: str, monkeypatch: pytest.MonkeyPatch) -> Source:
     """Serve tiny files in a dataset's official layout, and point the catalogue's entry to them."""
-    real, downloads = catalogue()[name], []
+    real, downloads = get_catalog()[name], []
     for one in real.downloads:
         if name == "emnist":
             content = wheel({place: idx_file(place) for place in one.members.values()})
@@ -78,8 +78,8 @@ def published(name: str, server: str, monkeypatch: pytest.MonkeyPatch) -> Source
             content = idx_file(one.name)
         Path("served", one.name).write_bytes(content)
         downloads.append(replace(one, mirrors=[server], checksum=f"sha256:{hashlib.sha256(content).hexdigest()}"))
-    monkeypatch.setitem(catalogue(), name, replace(real, downloads=downloads))
-    return catalogue()[name]
+    monkeypatch.setitem(get_catalog(), name, replace(real, downloads=downloads))
+    return get_catalog()[name]
 
 
 def scenario(name: str, **keys: Any) -> Any:
@@ -90,8 +90,8 @@ PUBLISHED = ["cifar10", "cifar100", "emnist", "fashion-mnist", "mnist"]
 
 
 def test_all_mirrors_use_https() -> None:
-    assert [name for name, source in catalogue().items() if source.downloads] == PUBLISHED
-    mirrors = [mirror for source in catalogue().values() for one in source.downloads for mirror in one.mirrors]
+    assert [name for name, source in get_catalog().items() if source.downloads] == PUBLISHED
+    mirrors = [mirror for source in get_catalog().values() for one in source.downloads for mirror in one.mirrors]
     assert all(mirror.startswith("https://") and mirror.endswith("/") for mirror in mirrors)
 
 
@@ -117,13 +117,13 @@ def test_from_accepts_the_official_files(name: str, server: str, monkeypatch: py
     file = Path("served", source.downloads[0].name)
     for given in ("served", str(file)):
         assert main(["data", "get", name, "--from", given]) == 0
-        assert source.whole()
+        assert source.has_valid_checksums()
         shutil.rmtree("cache")
     file.write_bytes(file.read_bytes() + b"\0")
     assert main(["data", "get", name, "--from", str(file)]) == 2
     file.unlink()
     assert main(["data", "get", name, "--from", "served"]) == 2
-    assert not source.is_here
+    assert not source.is_downloaded
     assert not REQUESTS
 
 
@@ -132,14 +132,14 @@ def test_from_accepts_an_alternative_archive(server: str, monkeypatch: pytest.Mo
     (python,) = source.alternatives
     Path("renamed").write_bytes(content := tar(dict.fromkeys(python.members.values(), b"pickle")))
     source = replace(source, alternatives=[replace(python, checksum=f"md5:{hashlib.md5(content).hexdigest()}")])
-    assert source.get(Path("renamed"))
-    assert source.whole()
+    assert source.download_to_cache(Path("renamed"))
+    assert source.has_valid_checksums()
 
 
 def test_a_downloaded_copy_has_the_hash_of_the_same_files_at_a_path(
     server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    published("cifar10", server, monkeypatch).get(source="publisher")
+    published("cifar10", server, monkeypatch).download_to_cache(source="publisher")
     assert scenario_hash(scenario("cifar10")) == scenario_hash(scenario("cifar10", path="cache/cifar10"))
 
 
@@ -150,15 +150,15 @@ def test_the_next_mirror_is_tried(server: str, monkeypatch: pytest.MonkeyPatch) 
     Path("served/wrong", one.name).write_text("<html>")
     failing = [f"{server}missing/", f"{server}wrong/"]
     with pytest.raises(ScenarioError, match=r"missing/.*404.*wrong/.*checksum.*--from"):
-        replace(source, downloads=[replace(one, mirrors=failing)]).get(source="publisher")
+        replace(source, downloads=[replace(one, mirrors=failing)]).download_to_cache(source="publisher")
     assert not any(Path("cache").iterdir())
-    assert replace(source, downloads=[replace(one, mirrors=[*failing, server])]).get(source="publisher")
+    assert replace(source, downloads=[replace(one, mirrors=[*failing, server])]).download_to_cache(source="publisher")
 
 
 def test_an_untrusted_certificate_is_rejected(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("REQUESTS_CA_BUNDLE")
     with pytest.raises(ScenarioError, match="CERTIFICATE_VERIFY_FAILED"):
-        published("mnist", server, monkeypatch).get(source="publisher")
+        published("mnist", server, monkeypatch).download_to_cache(source="publisher")
 
 
 def test_finished_files_survive_a_failure_and_damage_is_repaired(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,14 +166,14 @@ def test_finished_files_survive_a_failure_and_damage_is_repaired(server: str, mo
     last = Path("served", source.downloads[-1].name)
     last.rename("away")
     with pytest.raises(ScenarioError, match="404"):
-        source.get(source="publisher")
+        source.download_to_cache(source="publisher")
     Path("away").rename(last)
     REQUESTS.clear()
-    assert source.get(source="publisher")
+    assert source.download_to_cache(source="publisher")
     assert [f"/{last.name}"] == REQUESTS
     (source.folder / "t10k-labels-idx1-ubyte").write_bytes(b"damaged")
-    assert source.get(source="publisher")
-    assert source.whole()
+    assert source.download_to_cache(source="publisher")
+    assert source.has_valid_checksums()
 
 
 def test_a_copy_from_a_package_is_kept(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,10 +182,10 @@ def test_a_copy_from_a_package_is_kept(server: str, monkeypatch: pytest.MonkeyPa
     packed = {name: gzip.compress(gzip.decompress(idx_file(name)), mtime=1) for name in source.files}
     Path("package").write_bytes(tar(packed))
     source = replace(source, files={name: (name, hashlib.sha256(packed[name]).hexdigest()) for name in packed})
-    source.get(Path("package"))
+    source.download_to_cache(Path("package"))
     before = scenario_hash(scenario("fashion-mnist"))
-    assert not source.get(source="publisher")
-    source.get(Path("served"))
+    assert not source.download_to_cache(source="publisher")
+    source.download_to_cache(Path("served"))
     assert scenario_hash(scenario("fashion-mnist")) == before
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.data.plugin import holds_examples
+from fedsim.data.plugin import contains_examples
 from fedsim.data.reading.conversion import convert_dataset
 from fedsim.data.reading.frames import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
@@ -48,7 +48,7 @@ def test_the_test_set_needs_no_client_column() -> None:
 
 def test_targets_may_be_given_separately_from_a_dataframe() -> None:
     x, y = table_of("a", "b").sample(frac=1.0, random_state=0), pd.Series(["no", "yes"] * 15)
-    assert holds_examples((x, y))
+    assert contains_examples((x, y))
     assert len({hash_examples((x, y)), hash_examples((x, y[::-1])), ""}) == 3
     arrays = convert_dataset((x, y, x, y), ColumnNames()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15

@@ -93,5 +93,5 @@ def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_clients_is_optional_only_for_the_natural_partition() -> None:
-    assert [key for key, _ in Hub(path="x").problems()] == ["clients"]
-    assert not list(Hub(path="x", partition=Natural()).problems())
+    assert [key for key, _ in Hub(path="x").find_problems()] == ["clients"]
+    assert not list(Hub(path="x", partition=Natural()).find_problems())

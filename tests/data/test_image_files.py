@@ -44,7 +44,7 @@ def test_idx_rows_are_whole_images_with_their_label(idx_folder: Path) -> None:
 def test_idx_paths_start_at_the_scenarios_folder(idx_folder: Path) -> None:
     config = Idx(path=idx_folder.name, clients=4)
     assert config.load(seed=1, folder=str(idx_folder.parent)).num_clients == 4
-    assert not list(config.problems_in(str(idx_folder.parent)))
+    assert not list(config.find_problems_in(str(idx_folder.parent)))
 
 
 def test_idx_file_names_may_have_other_prefixes_and_a_dot(idx_folder: Path) -> None:
@@ -58,7 +58,7 @@ def test_a_missing_idx_file_is_named_with_its_folder(idx_folder: Path) -> None:
     (idx_folder / "t10k-labels-idx1-ubyte").unlink()
     (idx_folder / "train-images-idx3-ubyte.gz").unlink()
     config = Idx(path=str(idx_folder), clients=2)
-    found = [message for _, message in config.problems_in(".")]
+    found = [message for _, message in config.find_problems_in(".")]
     assert len(found) == 2
     assert str(idx_folder) in found[0]
     assert "train-images-idx3-ubyte" in found[0]
@@ -68,14 +68,14 @@ def test_a_missing_idx_file_is_named_with_its_folder(idx_folder: Path) -> None:
 
 def test_a_missing_folder_gives_one_error(tmp_path: Path) -> None:
     for config in (Idx(path="nowhere", clients=2), Cifar(path="nowhere", clients=2)):
-        ((key, message),) = config.problems_in(str(tmp_path))
+        ((key, message),) = config.find_problems_in(str(tmp_path))
         assert key == "path"
         assert f"{tmp_path}/nowhere " in message
 
 
 def test_a_file_given_instead_of_a_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(b"")
-    ((_, message),) = Idx(path="data", clients=2).problems_in(str(tmp_path))
+    ((_, message),) = Idx(path="data", clients=2).find_problems_in(str(tmp_path))
     assert "is a file, not a folder" in message
 
 
@@ -227,7 +227,7 @@ def test_damaged_files_are_reported_before_a_run(
 ) -> None:
     folder = {damaged_idx: idx_folder, damaged_cifar: cifar_folder}.get(kind, tmp_path / "leaf")
     folder.mkdir(exist_ok=True)
-    [(key, message)] = kind(folder).problems_in(".")
+    [(key, message)] = kind(folder).find_problems_in(".")
     assert key == "path"
     assert pattern in message
     assert not message.startswith("data.path")

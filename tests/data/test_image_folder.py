@@ -15,7 +15,7 @@ from PIL import Image
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.data.images.decoding import random_box
+from fedsim.data.images.decoding import draw_random_crop
 from fedsim.scenario import from_dict, scenario_hash
 
 COLORS = {"blue": (0, 0, 255), "green": (0, 255, 0), "red": (255, 0, 0)}
@@ -95,7 +95,7 @@ def test_training_flips_and_crops_anew_at_each_step() -> None:
 
 @pytest.mark.parametrize(("width", "height"), [(500, 375), (1, 1), (3, 900), (900, 3)])
 def test_random_boxes_lie_inside_the_image(width: int, height: int) -> None:
-    for left, top, right, bottom in (random_box(width, height, Random(key)) for key in range(100)):
+    for left, top, right, bottom in (draw_random_crop(width, height, Random(key)) for key in range(100)):
         assert 0 <= left < right <= width
         assert 0 <= top < bottom <= height
 

@@ -19,7 +19,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.data.lazy import LazyData
-from fedsim.data.partitions import catalogue
+from fedsim.data.partitions import get_catalog
 from fedsim.plugins import dataset_cache
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.scenario import from_dict, scenario_hash
@@ -109,7 +109,7 @@ PARTITIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("kind", sorted(catalogue().keys() - {"natural"}))
+@pytest.mark.parametrize("kind", sorted(get_catalog().keys() - {"natural"}))
 def test_every_partition_equals_that_of_data_in_memory(kind: str) -> None:
     assert_same_examples(
         section(Pictures(240), clients=4, partition={"kind": kind, **PARTITIONS.get(kind.replace("_", "-"), {})})

@@ -16,8 +16,8 @@ from fedsim.data import Partitioned
 from fedsim.data.digits import Digits
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.reading.normalise import Statistics, _measure_channels, normalize_data
-from fedsim.engine.experiment.assembly import build
+from fedsim.data.reading.normalise import ChannelStatistics, _measure_channels, normalize_data
+from fedsim.engine.experiment.assembly import build_experiment
 from fedsim.scenario import from_dict, scenario_hash
 
 
@@ -54,7 +54,7 @@ def test_features_of_a_vector_are_channels_and_a_constant_one_is_divided_by_one(
 
 def test_given_statistics_are_used_unchanged() -> None:
     plain = Digits(clients=5, partition=Iid()).load(1)
-    given = Digits(clients=5, partition=Iid(), normalise=Statistics(mean=(0.25,), std=(0.5,))).load(1)
+    given = Digits(clients=5, partition=Iid(), normalise=ChannelStatistics(mean=(0.25,), std=(0.5,))).load(1)
     np.testing.assert_array_equal(examples(given), (examples(plain) - 0.25) / 0.5)
     np.testing.assert_array_equal(given.order, plain.order)
 
@@ -64,8 +64,8 @@ def test_normalization_on_the_device_equals_that_in_numpy() -> None:
     clients, positions = np.array([0, 3]), np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
     ours, theirs = (
-        DeviceResidentSource(data, device).rows(clients, positions),
-        GatheringSource(data, device).rows(clients, positions),
+        DeviceResidentSource(data, device).gather_examples(clients, positions),
+        GatheringSource(data, device).gather_examples(clients, positions),
     )
     assert torch.equal(ours[0], theirs[0])
 
@@ -73,10 +73,10 @@ def test_normalization_on_the_device_equals_that_in_numpy() -> None:
 @pytest.mark.parametrize(
     ("how", "message"),
     [
-        (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: .* 1, .* 2"),
+        (ChannelStatistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: .* 1, .* 2"),
     ],
 )
-def test_statistics_for_the_wrong_number_of_channels_are_rejected(how: Statistics, message: str) -> None:
+def test_statistics_for_the_wrong_number_of_channels_are_rejected(how: ChannelStatistics, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         normalize_data(Digits(clients=5).load(1), how)
 
@@ -125,7 +125,7 @@ def test_images_with_channels_last_are_rejected_wherever_channels_count(
         "model": {"name": "linear"},
         "client": {"local_steps": 1},
     }
-    build(from_dict(about))  # a vector has no channels
+    build_experiment(from_dict(about))  # a vector has no channels
     with pytest.raises(ScenarioError, match=r"channels last.* `layout: channels_last`"):
-        build(from_dict(about, list(change.items())))
-    build(from_dict(about, [*change.items(), ("data.layout", "channels_last")]))
+        build_experiment(from_dict(about, list(change.items())))
+    build_experiment(from_dict(about, [*change.items(), ("data.layout", "channels_last")]))

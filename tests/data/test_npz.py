@@ -77,8 +77,8 @@ def test_the_natural_partition_holds_out_inside_each_client(npz_file: Save) -> N
 def test_clients_is_optional_only_for_the_natural_partition(npz_file: Save) -> None:
     assert Npz(path="x", clients=3).num_clients == 3
     assert Npz(path="x", partition=NATURAL).num_clients is None
-    assert [key for key, _ in Npz(path="x").problems()] == ["clients"]
-    assert not list(Npz(path="x", partition=NATURAL).problems())
+    assert [key for key, _ in Npz(path="x").find_problems()] == ["clients"]
+    assert not list(Npz(path="x", partition=NATURAL).find_problems())
 
 
 def test_clients_must_match_the_number_of_client_ids(npz_file: Save) -> None:
@@ -140,7 +140,7 @@ def test_a_wrong_client_column_is_named(npz_file: Save, column: dict[str, Any], 
 
 
 def test_a_missing_file_is_reported(tmp_path: Path) -> None:
-    ((key, message),) = Npz(path="own.npz", clients=2).problems_in(str(tmp_path))
+    ((key, message),) = Npz(path="own.npz", clients=2).find_problems_in(str(tmp_path))
     assert key == "path"
     assert message.startswith(f"{tmp_path}/own.npz ")
     with pytest.raises(ScenarioError, match=r"data\.path: .*own\.npz"):
@@ -181,7 +181,7 @@ def test_integer_valued_floats_work_as_labels_and_client_ids(npz_file: Save, kin
 def test_all_header_problems_are_reported_before_loading(npz_file: Save) -> None:
     ward = np.array(["a"] * 20, object)
     path = npz_file(x=X.astype(object), y=Y[:3], client=ward)
-    keys, messages = zip(*Npz(path=path, partition=NATURAL).problems_in("."), strict=True)
+    keys, messages = zip(*Npz(path=path, partition=NATURAL).find_problems_in("."), strict=True)
     assert keys == ("path", "path", "partition.column")
     for message, pattern in zip(
         messages, (r"x .*astype\(float\)", r".*20 .* 3 ", r"client .*astype\(str\)"), strict=True
@@ -191,18 +191,18 @@ def test_all_header_problems_are_reported_before_loading(npz_file: Save) -> None
 
 def test_uint8_features_require_divide_by(npz_file: Save) -> None:
     path = npz_file(x=np.full((20, 2), 51, np.uint8), y=Y)
-    ((key, message),) = Npz(path=path, clients=2).problems_in(".")
+    ((key, message),) = Npz(path=path, clients=2).find_problems_in(".")
     assert key == "divide_by"
     assert re.match(rf"{re.escape(str(path))}: .*uint8.*\bx\b.*`divide_by: 255`", message)
     as_they_are = Npz(path=path, clients=2, divide_by=1)
-    assert not list(as_they_are.problems_in("."))
+    assert not list(as_they_are.find_problems_in("."))
     assert as_they_are.load(seed=1).rows(np.array([0]), np.array([[0]])).x[0, 0].tolist() == [51.0, 51.0]
 
 
 @pytest.mark.parametrize("shape", [(20, 32, 32, 3), (20, 28, 28, 1), (20, 64, 32, 4)])
 def test_images_with_channels_last_are_named_with_the_shape_they_should_have(npz_file: Save, shape: Any) -> None:
     path = npz_file(x=np.zeros(shape), y=Y)
-    ((key, message),) = Npz(path=path, clients=2).image_problems_in(".")
+    ((key, message),) = Npz(path=path, clients=2).find_image_problems_in(".")
     wanted = f"(n, {shape[3]}, {shape[1]}, {shape[2]})"
     assert key == "path"
     assert re.search(f"{re.escape(str(shape))}.*{re.escape(str(wanted))}", message)
@@ -210,14 +210,14 @@ def test_images_with_channels_last_are_named_with_the_shape_they_should_have(npz
 
 @pytest.mark.parametrize("shape", [(20, 3, 32, 32), (20, 32, 32), (20, 16, 8, 8), (20, 3, 4, 3), (20, 12)])
 def test_possible_channels_first_shapes_are_accepted(npz_file: Save, shape: Any) -> None:
-    assert not list(Npz(path=npz_file(x=np.zeros(shape), y=Y), clients=2).image_problems_in("."))
+    assert not list(Npz(path=npz_file(x=np.zeros(shape), y=Y), clients=2).find_image_problems_in("."))
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
 def test_validation_finds_an_infinite_feature(npz_file: Save, order: Any) -> None:
     x = np.ones((5000, 300), np.float64, order=order)
     x[4321, 17] = np.inf
-    ((key, message),) = Npz(path=npz_file(x=x, y=np.arange(5000) % 3), clients=2).problems_in(".")
+    ((key, message),) = Npz(path=npz_file(x=x, y=np.arange(5000) % 3), clients=2).find_problems_in(".")
     assert key == "path"
     assert re.search(r"\bx .*NaN.*\b4321\b", message)
 
@@ -226,9 +226,9 @@ def test_validation_finds_an_infinite_feature(npz_file: Save, order: Any) -> Non
 def test_unscaled_pixels_of_any_dtype_require_divide_by(npz_file: Save, dtype: str) -> None:
     x = np.arange(40).reshape(20, 2) * 5
     path = npz_file(x=x.astype(dtype), y=Y)
-    ((key, message),) = Npz(path=path, clients=2).scale_problems_in(".", tokens=False)
+    ((key, message),) = Npz(path=path, clients=2).find_scale_problems_in(".", tokens=False)
     assert key == "divide_by"
     assert re.search(rf"\bx .*{dtype}.*`divide_by: 255`", message)
-    assert not list(Npz(path=path, clients=2, divide_by=1).scale_problems_in(".", tokens=False))
-    assert bool(list(Npz(path=path, clients=2).scale_problems_in(".", tokens=True))) is (dtype != "int64")
-    assert not list(Npz(path=npz_file(x=x + 100.0, y=Y), clients=2).scale_problems_in(".", tokens=False))
+    assert not list(Npz(path=path, clients=2, divide_by=1).find_scale_problems_in(".", tokens=False))
+    assert bool(list(Npz(path=path, clients=2).find_scale_problems_in(".", tokens=True))) is (dtype != "int64")
+    assert not list(Npz(path=npz_file(x=x + 100.0, y=Y), clients=2).find_scale_problems_in(".", tokens=False))

@@ -8,11 +8,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.core import ScenarioError, World
-from fedsim.core.rng import stream
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.rng import create_generator
 from fedsim.data.digits import Digits
-from fedsim.data.partitions.assignment import NOBODY, sort_by_label
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.assignment import NO_CLIENT, sort_by_label
+from fedsim.data.partitions.config import PoolPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
 from fedsim.data.partitions.iid import Iid
@@ -44,26 +44,26 @@ def authors_partition(labels: Ints, shares: npt.NDArray[np.float64], order: Ints
 
 @pytest.mark.parametrize("seed", range(5))
 def test_label_shares_gives_the_client_sizes_of_the_paper(seed: int) -> None:
-    sizes = np.bincount(LabelShares(alpha=0.1).owners(CIFAR, 250, seed), minlength=250)
+    sizes = np.bincount(LabelShares(alpha=0.1).assign_clients(CIFAR, 250, seed), minlength=250)
     assert sizes.sum() == 50_000
     assert sizes.min() >= 128  # no client under a batch
     assert sizes.max() <= 330
-    assert np.bincount(Dirichlet(alpha=0.1).owners(CIFAR, 250, seed)).max() > 900
+    assert np.bincount(Dirichlet(alpha=0.1).assign_clients(CIFAR, 250, seed)).max() > 900
 
 
 def test_label_shares_and_probabilities_equal_the_reference_code() -> None:
     labels = np.random.default_rng(1).integers(0, 10, 4000)
     clients, seed = 50, 7
-    shares = stream(seed, "partition.label_shares").dirichlet(np.full(10, 0.1), clients)
+    shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(10, 0.1), clients)
     parts = authors_partition(labels, shares, sort_by_label(labels, seed))
-    owners = LabelShares(alpha=0.1).owners(labels, clients, seed)
+    owners = LabelShares(alpha=0.1).assign_clients(labels, clients, seed)
     assert [np.flatnonzero(owners == client).tolist() for client in range(clients)] == [sorted(own) for own in parts]
 
     counts = np.stack([np.bincount(labels[own], minlength=10) for own in parts])
     distribution = LabelDirichlet(alpha=0.1, mean=0.1, min=0.02)
-    label_weights = stream(seed, "participation.law").dirichlet(np.full(10, 0.1))
+    label_weights = create_generator(seed, "participation.law").dirichlet(np.full(10, 0.1))
     theirs = [max(0.02, float(np.sum(own / own.sum() * label_weights)) * 0.1 * 10) for own in counts]
-    ours = distribution.draw(World(seed, clients, lambda: counts))
+    ours = distribution.draw(EnvironmentInfo(seed, clients, lambda: counts))
     np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-12)
 
 
@@ -74,7 +74,7 @@ def test_a_label_with_zero_shares_is_divided_evenly() -> None:
 
 @pytest.mark.parametrize(("share", "clients"), [(0.3, 7), (0.0, 10), (1.0, 9), (0.999, 30)])
 def test_similarity_gives_equal_sizes_and_sorts_the_rest(share: float, clients: int) -> None:
-    owners = Similarity(share=share).owners(CIFAR[::10], clients, seed=1)
+    owners = Similarity(share=share).assign_clients(CIFAR[::10], clients, seed=1)
     sizes = np.bincount(owners)
     assert sizes.max() - sizes.min() <= 1
     if share == 0.0:
@@ -82,20 +82,20 @@ def test_similarity_gives_equal_sizes_and_sorts_the_rest(share: float, clients: 
 
 
 def test_similarity_assigns_its_share_at_random() -> None:
-    owners = Similarity(share=0.3).owners(CIFAR, 10, seed=1)
+    owners = Similarity(share=0.3).assign_clients(CIFAR, 10, seed=1)
     shares = np.stack([np.bincount(CIFAR[owners == client], minlength=10) / 5000 for client in range(10)])
     np.testing.assert_allclose(shares, 0.03 + 0.7 * np.eye(10), atol=0.03)  # blocks shift a little
 
 
 @pytest.mark.parametrize("of", [Iid(), LabelShares(alpha=0.3)], ids=lambda of: of.kind)
-def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: Dealing) -> None:
+def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: PoolPartition) -> None:
     labels = np.random.default_rng(1).integers(0, 10, 6000)
     before = labels.copy()
     swap = LabelSwap(share=0.25, of=of)
-    owners = swap.owners(labels, 24, seed=3)
-    np.testing.assert_array_equal(owners, of.owners(labels, 24, seed=3))
-    seen = swap.relabelled(labels, owners, 24, seed=3)
-    swapped = swap.swapped(24, seed=3)
+    owners = swap.assign_clients(labels, 24, seed=3)
+    np.testing.assert_array_equal(owners, of.assign_clients(labels, 24, seed=3))
+    seen = swap.apply_label_changes(labels, owners, 24, seed=3)
+    swapped = swap.select_swapping_clients(24, seed=3)
     assert len(swapped) == 6
     pairs = []
     for client in range(24):
@@ -114,24 +114,26 @@ def test_label_swap_exchanges_two_labels_at_a_share_of_the_clients(of: Dealing) 
 def test_label_swap_uses_the_given_labels_and_clients() -> None:
     labels = np.tile(np.arange(4), 8)
     swap = LabelSwap(share=0.5, labels=(1, 3), who="first")
-    owners = swap.owners(labels, 4, seed=1)
-    seen = swap.relabelled(labels, owners, 4, seed=1)
+    owners = swap.assign_clients(labels, 4, seed=1)
+    seen = swap.apply_label_changes(labels, owners, 4, seed=1)
     expected = np.where(owners < 2, np.array([0, 3, 2, 1])[labels], labels)
     np.testing.assert_array_equal(seen, expected)
     with pytest.raises(ScenarioError, match=r"data\.partition\.labels: .*\b4\b.*\b3\b"):
-        LabelSwap(share=0.5, labels=(1, 4)).relabelled(labels, owners, 4, seed=1)
+        LabelSwap(share=0.5, labels=(1, 4)).apply_label_changes(labels, owners, 4, seed=1)
 
 
 def test_fraction_assigns_a_share_and_leaves_out_the_rest() -> None:
     part = Fraction(share=0.2, of=LabelSwap(share=1.0))
-    owners = part.owners(CIFAR, 24, seed=1)
-    assert (owners != NOBODY).sum() == 10_000
-    assert np.ptp(np.bincount(owners[owners != NOBODY])) <= 1
-    seen = part.relabelled(CIFAR, owners, 24, seed=1)
-    assert (seen == CIFAR)[owners == NOBODY].all()
+    owners = part.assign_clients(CIFAR, 24, seed=1)
+    assert (owners != NO_CLIENT).sum() == 10_000
+    assert np.ptp(np.bincount(owners[owners != NO_CLIENT])) <= 1
+    seen = part.apply_label_changes(CIFAR, owners, 24, seed=1)
+    assert (seen == CIFAR)[owners == NO_CLIENT].all()
     assert (seen != CIFAR).sum() == pytest.approx(2000, rel=0.1)
     other = LabelSwap(share=1.0, of=Fraction(share=0.2))
-    np.testing.assert_array_equal(other.relabelled(CIFAR, other.owners(CIFAR, 24, seed=1), 24, seed=1), seen)
+    np.testing.assert_array_equal(
+        other.apply_label_changes(CIFAR, other.assign_clients(CIFAR, 24, seed=1), 24, seed=1), seen
+    )
 
 
 def test_examples_that_fraction_leaves_out_are_not_test_examples() -> None:
@@ -163,10 +165,10 @@ def test_two_tiers_share_each_label_by_a_dirichlet_draw() -> None:
     # the fast tier's part of a label is Beta(t s, t (1 - s)): mean s, variance s (1 - s) / (t + 1)
     labels = np.zeros(400, np.int64)
     part = TwoTier(alpha=100.0, tilt=0.5, share=0.25)
-    found = np.array([(part.owners(labels, 20, seed) < 5).mean() for seed in range(1500)])
+    found = np.array([(part.assign_clients(labels, 20, seed) < 5).mean() for seed in range(1500)])
     assert found.mean() == pytest.approx(0.25, abs=0.03)
     assert found.var() == pytest.approx(0.25 * 0.75 / 1.5, rel=0.1)
-    flat = TwoTier(alpha=100.0, tilt=1e6, share=0.25).owners(CIFAR, 20, seed=1)
+    flat = TwoTier(alpha=100.0, tilt=1e6, share=0.25).assign_clients(CIFAR, 20, seed=1)
     assert (flat < 5).mean() == pytest.approx(0.25, abs=0.01)
 
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from fedsim.core import ScenarioError
 from fedsim.data import partitions
-from fedsim.data.partitions.assignment import group_by_owner
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.assignment import group_by_client
+from fedsim.data.partitions.config import PoolPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.label_shares import LabelShares
@@ -45,7 +45,7 @@ any_partition = st.one_of(
 
 
 def test_the_catalog_lists_every_partition() -> None:
-    assert list(partitions.catalogue()) == [
+    assert list(partitions.get_catalog()) == [
         *("dirichlet", "fraction", "iid", "label_shares", "label_swap", "natural", "quantity"),
         *("shards", "similarity", "two_tier"),
     ]
@@ -58,15 +58,15 @@ def test_the_catalog_lists_every_partition() -> None:
     seed=st.integers(0, 2**63),
 )
 def test_each_example_has_one_client_and_each_client_enough_examples(
-    partition: Dealing, labels: list[int], clients: int, seed: int
+    partition: PoolPartition, labels: list[int], clients: int, seed: int
 ) -> None:
     least = getattr(partition, "min_examples", getattr(partition, "per_client", 1))
     if len(labels) < clients * least:
         with pytest.raises(ScenarioError, match=rf"data.clients: {clients} clients .* {len(labels)}\b"):
-            partition.owners(np.array(labels), clients, seed)
+            partition.assign_clients(np.array(labels), clients, seed)
         return
-    owners = partition.owners(np.array(labels), clients, seed)
-    order, offsets = group_by_owner(owners, clients)
+    owners = partition.assign_clients(np.array(labels), clients, seed)
+    order, offsets = group_by_client(owners, clients)
     assert sorted(order.tolist()) == list(range(len(labels)))
     assert offsets[0] == 0
     assert offsets[-1] == len(labels)
@@ -74,27 +74,27 @@ def test_each_example_has_one_client_and_each_client_enough_examples(
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_the_seed_determines_the_partition(partition: Dealing) -> None:
-    first = partition.owners(LABELS, 50, seed=1)
-    np.testing.assert_array_equal(first, partition.owners(LABELS, 50, seed=1))
-    assert (first != partition.owners(LABELS, 50, seed=2)).mean() > 0.5
+def test_the_seed_determines_the_partition(partition: PoolPartition) -> None:
+    first = partition.assign_clients(LABELS, 50, seed=1)
+    np.testing.assert_array_equal(first, partition.assign_clients(LABELS, 50, seed=1))
+    assert (first != partition.assign_clients(LABELS, 50, seed=2)).mean() > 0.5
 
 
 @pytest.mark.parametrize("partition", POOLED, ids=lambda p: p.kind)
-def test_partitions_do_not_modify_the_labels(partition: Dealing) -> None:
+def test_partitions_do_not_modify_the_labels(partition: PoolPartition) -> None:
     labels = LABELS.copy()
     labels.setflags(write=False)
-    partition.owners(labels, 50, seed=1)
+    partition.assign_clients(labels, 50, seed=1)
     np.testing.assert_array_equal(labels, LABELS)
 
 
 def test_iid_sizes_differ_by_at_most_one() -> None:
-    sizes = np.bincount(Iid().owners(LABELS, 7, seed=1))
+    sizes = np.bincount(Iid().assign_clients(LABELS, 7, seed=1))
     assert sizes.max() - sizes.min() <= 1
 
 
 def test_iid_gives_each_client_about_the_overall_labels() -> None:
-    owners = Iid().owners(LABELS, 5, seed=1)
+    owners = Iid().assign_clients(LABELS, 5, seed=1)
     for client in range(5):
         shares = np.bincount(LABELS[owners == client], minlength=10) / 1000
         np.testing.assert_allclose(shares, np.bincount(LABELS) / 5000, atol=0.04)
@@ -102,7 +102,7 @@ def test_iid_gives_each_client_about_the_overall_labels() -> None:
 
 def test_a_large_alpha_is_close_to_iid_and_a_small_one_is_not() -> None:
     def mean_labels(alpha: float) -> float:
-        owners = Dirichlet(alpha=alpha).owners(LABELS, 20, seed=1)
+        owners = Dirichlet(alpha=alpha).assign_clients(LABELS, 20, seed=1)
         return float(np.mean([len(np.unique(LABELS[owners == client])) for client in range(20)]))
 
     assert mean_labels(1000.0) == 10.0
@@ -114,7 +114,7 @@ def test_the_shares_of_a_label_have_the_variance_of_a_dirichlet_draw() -> None:
     # a share of Dirichlet(a 1_N) has mean 1/N and variance (N - 1) / (N^2 (N a + 1))
     clients, alpha = 10, 0.5
     labels = np.zeros(2000, np.int64)
-    draws = [Dirichlet(alpha=alpha).owners(labels, clients, seed) for seed in range(3000)]
+    draws = [Dirichlet(alpha=alpha).assign_clients(labels, clients, seed) for seed in range(3000)]
     shares = np.stack([np.bincount(owners, minlength=clients) for owners in draws]) / len(labels)
     expected = (clients - 1) / (clients**2 * (clients * alpha + 1))
     assert shares.mean() == pytest.approx(1 / clients)
@@ -122,8 +122,8 @@ def test_the_shares_of_a_label_have_the_variance_of_a_dirichlet_draw() -> None:
 
 
 def test_min_examples_moves_only_what_is_missing() -> None:
-    free = Dirichlet(alpha=0.05).owners(LABELS, 100, seed=1)
-    topped = Dirichlet(alpha=0.05, min_examples=10).owners(LABELS, 100, seed=1)
+    free = Dirichlet(alpha=0.05).assign_clients(LABELS, 100, seed=1)
+    topped = Dirichlet(alpha=0.05, min_examples=10).assign_clients(LABELS, 100, seed=1)
     before, after = np.bincount(free, minlength=100), np.bincount(topped, minlength=100)
     poor = before < 10
     assert (after[poor] == 10).all()
@@ -133,37 +133,37 @@ def test_min_examples_moves_only_what_is_missing() -> None:
 
 
 def test_min_examples_may_use_up_every_example() -> None:
-    owners = Dirichlet(alpha=0.01, min_examples=50).owners(LABELS, 100, seed=1)
+    owners = Dirichlet(alpha=0.01, min_examples=50).assign_clients(LABELS, 100, seed=1)
     assert np.bincount(owners).tolist() == [50] * 100
 
 
 def test_a_client_of_shards_sees_few_labels() -> None:
     labels = np.repeat(np.arange(10), 100)
-    owners = Shards(per_client=2).owners(labels, 10, seed=1)
+    owners = Shards(per_client=2).assign_clients(labels, 10, seed=1)
     assert np.bincount(owners).tolist() == [100] * 10
     assert max(len(np.unique(labels[owners == client])) for client in range(10)) <= 2
 
 
 def test_shards_are_equal_to_within_one_example() -> None:
-    sizes = np.bincount(Shards(per_client=1).owners(LABELS[:103], 10, seed=1))
+    sizes = np.bincount(Shards(per_client=1).assign_clients(LABELS[:103], 10, seed=1))
     assert set(sizes.tolist()) == {10, 11}
 
 
 def test_quantity_with_sigma_zero_is_equal_sizes() -> None:
-    sizes = np.bincount(Quantity(sigma=0.0).owners(LABELS, 50, seed=1))
+    sizes = np.bincount(Quantity(sigma=0.0).assign_clients(LABELS, 50, seed=1))
     assert sizes.tolist() == [100] * 50
 
 
 def test_quantity_log_sizes_have_standard_deviation_sigma() -> None:
-    sizes = np.bincount(Quantity(sigma=0.5).owners(np.zeros(200_000, np.int64), 1000, seed=1))
+    sizes = np.bincount(Quantity(sigma=0.5).assign_clients(np.zeros(200_000, np.int64), 1000, seed=1))
     assert np.log(sizes).std() == pytest.approx(0.5, rel=0.1)
 
 
 def test_natural_numbers_clients_by_sorted_value() -> None:
-    assert Natural().number(np.array([30, 7, 30, -1])).tolist() == [2, 1, 2, 0]
-    assert Natural().number(np.array(["b", "a", "c"])).tolist() == [1, 0, 2]
+    assert Natural().encode_client_ids(np.array([30, 7, 30, -1])).tolist() == [2, 1, 2, 0]
+    assert Natural().encode_client_ids(np.array(["b", "a", "c"])).tolist() == [1, 0, 2]
 
 
 def test_too_many_clients_are_rejected_with_the_numbers() -> None:
     with pytest.raises(ScenarioError, match=r"\b6000\b.*\b5000\b"):
-        Iid().owners(LABELS, 6000, seed=1)
+        Iid().assign_clients(LABELS, 6000, seed=1)

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.core import ScenarioError
-from fedsim.data import catalogue
+from fedsim.data import get_catalog
 from fedsim.data.digits import Digits
-from fedsim.data.partitioned import build_partitioned, hold_out, hold_out_within
+from fedsim.data.partitioned import build_partitioned, hold_out_stratified, hold_out_within_clients
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.shards import Shards
 
@@ -22,10 +22,10 @@ from fedsim.data.partitions.shards import Shards
 def test_the_catalog_lists_every_dataset() -> None:
     words = "digits synthetic quadratic idx emnist cifar cifar10 cifar100 npz hub table text femnist"
     words += " mnist fashion-mnist shakespeare letter magic mushroom image_folder"
-    assert set(catalogue()) == set(words.split())
+    assert set(get_catalog()) == set(words.split())
 
 
-@pytest.mark.parametrize("config", catalogue().values(), ids=lambda config: config.__name__)
+@pytest.mark.parametrize("config", get_catalog().values(), ids=lambda config: config.__name__)
 def test_the_first_line_of_a_docstring_is_a_sentence(config: type) -> None:
     assert str(config.__doc__).splitlines()[0].endswith(".")
 
@@ -95,10 +95,10 @@ def test_the_held_out_digits_do_not_depend_on_the_clients() -> None:
 
 
 def test_too_many_clients_for_digits_are_rejected_before_loading() -> None:
-    assert not list(Digits(clients=1438).problems())
-    ((key, message),) = Digits(clients=1439).problems()
+    assert not list(Digits(clients=1438).find_problems())
+    ((key, message),) = Digits(clients=1439).find_problems()
     assert (key, "1438" in message) == ("clients", True)
-    assert list(Digits(clients=720, partition=Shards(per_client=2)).problems())
+    assert list(Digits(clients=720, partition=Shards(per_client=2)).find_problems())
 
 
 def test_digits_report_that_scikit_learn_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +121,7 @@ def test_digits_load_without_importing_scikit_learn() -> None:
 )
 def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: float, seed: int) -> None:
     y = np.array(labels)
-    train = hold_out(y, fraction, seed)
+    train = hold_out_stratified(y, fraction, seed)
     assert len(np.unique(train)) == len(train)
     assert len(y) - len(train) == int(np.floor(len(y) * fraction + 1e-9))
     held = np.bincount(y, minlength=6) - np.bincount(y[train], minlength=6)
@@ -130,7 +130,7 @@ def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: 
 
 def test_an_empty_test_set_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"data\.test_fraction: 0\.2\b.*\b3\b"):
-        hold_out(np.array([0, 1, 2]), 0.2, seed=1)
+        hold_out_stratified(np.array([0, 1, 2]), 0.2, seed=1)
 
 
 @pytest.mark.slow
@@ -143,8 +143,8 @@ def test_every_client_keeps_a_training_example(owners: np.ndarray, fraction: flo
     expected = np.floor(counts * fraction + 1e-9)
     if not expected.any():
         with pytest.raises(ScenarioError, match=r"x_test.*y_test"):
-            hold_out_within(owners, fraction, seed=1)
+            hold_out_within_clients(owners, fraction, seed=1)
         return
-    kept = np.bincount(owners[hold_out_within(owners, fraction, seed=1)], minlength=len(counts))
+    kept = np.bincount(owners[hold_out_within_clients(owners, fraction, seed=1)], minlength=len(counts))
     np.testing.assert_array_equal(counts - kept, expected)
     assert kept.min() >= 1

@@ -34,7 +34,7 @@ def test_a_clients_row_is_its_center() -> None:
 
 def test_clients_and_partition_are_accepted_when_they_agree() -> None:
     config = Quadratic(centers=((0.0,), (2.0,)), clients=2, partition=Iid())
-    assert not list(config.problems())
+    assert not list(config.find_problems())
     assert config.num_clients == 2
 
 
@@ -50,6 +50,6 @@ def test_clients_and_partition_are_accepted_when_they_agree() -> None:
     ],
 )
 def test_inconsistent_options_are_reported_at_their_key(options: dict[str, object], key: str, message: str) -> None:
-    ((found, text),) = Quadratic(**options).problems()  # type: ignore[arg-type]
+    ((found, text),) = Quadratic(**options).find_problems()  # type: ignore[arg-type]
     assert found == key
     assert message in text

@@ -13,8 +13,8 @@ import torch
 import fedsim
 from fedsim.cli import main
 from fedsim.clients.training import Trainer
-from fedsim.core import Examples, LocalWork
-from fedsim.data.seeded_rows import SeededRows
+from fedsim.core import Examples, LocalTrainingConfig
+from fedsim.data.seeded_rows import SeededClientData
 from fedsim.models.mlp import Mlp
 from tests.clients.fakes import COUNTS, collect, ragged
 
@@ -73,29 +73,29 @@ class Noisy:
 
 
 def updates(data: Any, lane: int, round: int = 1, batch_size: int = 4) -> np.ndarray[Any, Any]:
-    work = LocalWork(batch_size=batch_size, lr=0.1, local_epochs=2, lane=lane)
+    work = LocalTrainingConfig(batch_size=batch_size, lr=0.1, local_epochs=2, lane=lane)
     return collect(Trainer(Mlp(), work, data, seed=7), CLIENTS, round).deltas
 
 
 @pytest.mark.parametrize("noise", ["numpy", "torch", "python"])
 def test_the_draws_do_not_depend_on_the_lane_or_on_earlier_draws(noise: str) -> None:
-    data = SeededRows(Noisy(noise), seed=1)  # type: ignore[arg-type]
+    data = SeededClientData(Noisy(noise), seed=1)  # type: ignore[arg-type]
     first = updates(data, 3)
     NOISES[noise]((2,))
     assert np.array_equal(updates(data, 3), first)
     np.testing.assert_allclose(updates(data, 1), first, atol=1e-6)
     # One batch holds all examples of a client, so only the noise differs between these rounds.
     assert not np.allclose(updates(data, 3, 1, batch_size=32), updates(data, 3, 2, batch_size=32))
-    assert not np.allclose(updates(SeededRows(Noisy(noise), seed=2), 3), first)  # type: ignore[arg-type]
+    assert not np.allclose(updates(SeededClientData(Noisy(noise), seed=2), 3), first)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("lane", [1, 3])
 def test_data_without_draws_train_as_they_do_unwrapped(lane: int) -> None:
-    assert np.array_equal(updates(SeededRows(Noisy("none"), seed=1), lane), updates(Noisy("none"), lane))  # type: ignore[arg-type]
+    assert np.array_equal(updates(SeededClientData(Noisy("none"), seed=1), lane), updates(Noisy("none"), lane))  # type: ignore[arg-type]
 
 
 def test_outside_training_an_example_is_the_same_in_any_group() -> None:
-    data = SeededRows(Noisy("numpy"), seed=1)  # type: ignore[arg-type]
+    data = SeededClientData(Noisy("numpy"), seed=1)  # type: ignore[arg-type]
     group = data.rows(np.array([0, 1]), np.array([[0, 1], [2, 3]]))
     assert np.array_equal(data.rows(np.array([1]), np.array([[3]])).x[0, 0], group.x[1, 1])
 

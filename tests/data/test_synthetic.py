@@ -108,8 +108,8 @@ def test_lognormal_options_set_the_client_sizes() -> None:
 
 
 def test_huge_client_sizes_are_rejected() -> None:
-    assert [key for key, _ in Lognormal(mean=4, sigma=40).problems()] == ["mean"]
-    assert not list(Lognormal().problems())
+    assert [key for key, _ in Lognormal(mean=4, sigma=40).find_problems()] == ["mean"]
+    assert not list(Lognormal().find_problems())
 
 
 @given(seed=st.integers(0, 2**40), few=st.integers(1, 30), more=st.integers(1, 10**9))

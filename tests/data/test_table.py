@@ -12,8 +12,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.core import ScenarioError, Targets
-from fedsim.data.reading.targets import as_numbers
+from fedsim.core import ScenarioError, TargetSpec
+from fedsim.data.reading.targets import convert_to_regression
 from fedsim.data.table import Table
 
 ROWS = pd.DataFrame(
@@ -50,7 +50,7 @@ def test_every_kind_of_file_gives_the_same_examples(folder: str, name: str) -> N
 @pytest.mark.parametrize(("label", "classes"), [("kind", 3), ("smokes", 2), ("stars", 5), ("price", 0), ("height", 0)])
 def test_the_label_column_selects_classification_or_regression(folder: str, label: str, classes: int) -> None:
     data = Table(path="t.csv", label=label, clients=4).load(1, folder)
-    assert Targets.of(data) == Targets((), classes)
+    assert TargetSpec.from_data(data) == TargetSpec((), classes)
     assert data.test is not None
     assert len(data.test) == 4
 
@@ -60,24 +60,24 @@ def test_pixel_columns_require_divide_by(tmp_path: Path) -> None:
     frame = pd.DataFrame(pixels, columns=[f"pixel{number}" for number in range(64)]).assign(label=np.arange(40) % 4)
     frame.to_csv(tmp_path / "images.csv", index=False)
     table, folder = Table(path="images.csv", label="label", clients=4), str(tmp_path)
-    [(key, message)] = table.scale_problems_in(folder, tokens=False)
+    [(key, message)] = table.find_scale_problems_in(folder, tokens=False)
     assert key == "divide_by"
     assert re.search(r"images\.csv: 64 .*`divide_by: 255`", message)
     scaled = [replace(table, divide_by=1), replace(table, divide_by=255), replace(table, normalise="channel")]
-    assert [list(one.scale_problems_in(folder, tokens=False)) for one in scaled] == [[], [], []]
+    assert [list(one.find_scale_problems_in(folder, tokens=False)) for one in scaled] == [[], [], []]
     assert scaled[1].load(1, folder).rows(np.array([0]), np.arange(4)[None]).x.max() <= 1
 
 
 def test_a_few_integer_columns_are_not_taken_for_pixels(folder: str) -> None:
     table = Table(path="t.csv", label="kind", features=("age", "stars"), clients=4)
-    assert list(table.scale_problems_in(folder, tokens=False)) == []
+    assert list(table.find_scale_problems_in(folder, tokens=False)) == []
 
 
 def test_text_labels_are_numbered_in_sorted_order(folder: str) -> None:
     data = Table(path="t.csv", label="kind", clients=4).load(1, folder)
     assert data.y[:4].tolist() == [1, 0, 2, 0]
     with pytest.raises(ScenarioError, match=r"task.loss: .* text"):
-        as_numbers(data)
+        convert_to_regression(data)
 
 
 def test_a_client_column_assigns_the_rows(folder: str) -> None:
@@ -129,7 +129,7 @@ def test_missing_values_are_reported_by_column_and_line(tmp_path: Path) -> None:
     for label, expected in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
         with pytest.raises(ScenarioError, match=rf"{expected} .*\b1\b.*line"):
             Table(path="m.csv", label=label, clients=1).load(1, str(tmp_path))
-        ((key, message),) = Table(path="m.csv", label=label, clients=1).problems_in(str(tmp_path))
+        ((key, message),) = Table(path="m.csv", label=label, clients=1).find_problems_in(str(tmp_path))
         assert f"data.{key}: {message}".startswith(expected)
 
 
@@ -137,20 +137,20 @@ def test_options_that_exclude_each_other_are_reported() -> None:
     from fedsim.data.partitions.shards import Shards
 
     wrong = Table(path="t", label="y", features=("a", "a", "y"), client="c", partition=Shards())
-    assert {key for key, _ in wrong.problems()} == {"partition", "features.1", "features.2"}
-    assert {key for key, _ in Table(path="t", label="y").problems()} == {"clients"}
+    assert {key for key, _ in wrong.find_problems()} == {"partition", "features.1", "features.2"}
+    assert {key for key, _ in Table(path="t", label="y").find_problems()} == {"clients"}
 
 
 def test_a_text_among_numbers_is_reported_and_not_left_out(tmp_path: Path) -> None:
     rows = "\n".join(f"{k},{'oops' if k == 7 else 2 * k},red,{k % 2}" for k in range(20))
     (tmp_path / "t.csv").write_text(f"a,b,colour,y\n{rows}\n")
-    (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
+    (problem,) = Table(path="t.csv", label="y", clients=2).find_problems_in(str(tmp_path))
     assert problem[0] == "path"
     assert "the column 'b'" in problem[1]
     assert "'oops' in line 9" in problem[1]
-    assert not [*Table(path="t.csv", label="y", clients=2, features=("a",)).problems_in(str(tmp_path))]
+    assert not [*Table(path="t.csv", label="y", clients=2, features=("a",)).find_problems_in(str(tmp_path))]
     (tmp_path / "t.csv").write_text("a,b,y\n" + "\n".join(f"{k},{'' if k == 7 else k > 3},{k % 2}" for k in range(20)))
-    (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
+    (problem,) = Table(path="t.csv", label="y", clients=2).find_problems_in(str(tmp_path))
     assert "the column 'b'" in problem[1]
     assert re.search(r"\b1\b.*line 9\b", problem[1])
 
@@ -166,7 +166,7 @@ def test_decimals_are_numbers(tmp_path: Path) -> None:
 def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
     ROWS.set_index("town").to_parquet(tmp_path / "t.parquet")
     table = Table(path="t.parquet", label="kind", client="town")
-    assert not [*table.problems_in(str(tmp_path))]
+    assert not [*table.find_problems_in(str(tmp_path))]
     assert table.load(1, str(tmp_path)).num_examples.tolist() == [8, 8]
 
 
@@ -187,7 +187,7 @@ def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
 )
 def test_unreadable_cells_are_reported_with_their_line(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
-    ((key, message),) = Table(path="t.csv", label="y", clients=1).problems_in(str(tmp_path))
+    ((key, message),) = Table(path="t.csv", label="y", clients=1).find_problems_in(str(tmp_path))
     assert re.match(expected, f"{key}: {message}"), message
 
 

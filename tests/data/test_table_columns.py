@@ -48,11 +48,11 @@ def table(**options: Any) -> Table:
 
 
 def warnings_of(config: Table, key: str) -> str:
-    return "\n".join(text for found, text in config.warnings_in(".", 1) if found == key)
+    return "\n".join(text for found, text in config.find_warnings_in(".", 1) if found == key)
 
 
 def error_keys(config: Table) -> list[str]:
-    return [key for key, _ in config.problems_in(".")]
+    return [key for key, _ in config.find_problems_in(".")]
 
 
 def test_validate_and_run_name_the_dropped_columns(capsys: pytest.CaptureFixture[str]) -> None:
@@ -116,13 +116,13 @@ def test_held_out_rows_do_not_affect_the_encoding() -> None:
 def test_files_in_the_layout_of_the_adult_dataset() -> None:
     Path("adult.data").write_text("39, State-gov, <=50K\n50, ?, >50K\n38, Private, <=50K\n53, Private, >50K\n\n")
     Path("adult.test").write_text("|1x3 Cross validator\n25, Private, <=50K.\n44, ?, >50K.\n")
-    assert "data.columns" in dict(table(path="adult.data").problems_in("."))["label"]
+    assert "data.columns" in dict(table(path="adult.data").find_problems_in("."))["label"]
     assert error_keys(table(path="adult.data", columns=("age", "y"))) == ["columns"]
     options = {"columns": ("age", "work", "y"), "features": "all", "missing": "impute"}
     config = table(path="adult.data", test_path="adult.test", **options)
     assert "'>50K' and '>50K.'" in warnings_of(config, "label")
     merged = replace(config, rename_labels={">50K.": ">50K", "<=50K.": "<=50K"})
-    assert not [*merged.warnings_in(".", 1)]
+    assert not [*merged.find_warnings_in(".", 1)]
     data = pickle.loads(pickle.dumps(merged)).load(1)
     assert (data.y.tolist(), data.test.y.tolist(), data.input_shape) == ([0, 1, 0, 1], [0, 1], (3,))
 
@@ -202,9 +202,9 @@ def test_a_run_warns_about_one_hot_arrays() -> None:
 def test_token_targets_that_are_padded_with_the_ignore_index_stay_numbers_in_a_run_of_an_old_release() -> None:
     y = np.array([[1, 2, -100], [3, -100, -100]])
     with accepting_stored_input():
-        assert (interpret_targets("data", y, None).classes, interpret_targets("data", y, None).masked) == (4, True)
+        assert (interpret_targets("data", y, None).num_classes, interpret_targets("data", y, None).masked) == (4, True)
     with accepting_stored_input(old_release=True):
-        assert interpret_targets("data", y, None).classes == 0
+        assert interpret_targets("data", y, None).num_classes == 0
 
 
 def test_codes_that_mix_numbers_and_text_are_a_text_column() -> None:
@@ -288,7 +288,7 @@ def test_whole_number_measurements_warn_as_classes_but_not_as_regression_targets
     write("test.csv", x=[1.5], y=[3010])
     config = table(test_path="test.csv")
     assert "3010" in warnings_of(config, "label")
-    assert not list(config.warnings_in(".", 1, "numbers"))
+    assert not list(config.find_warnings_in(".", 1, "numbers"))
     write(x=X * 5, y=[k % 30 for k in range(100)])
     assert not warnings_of(table(), "label")
 

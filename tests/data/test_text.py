@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError, Targets
+from fedsim.core import ScenarioError, TargetSpec
 from fedsim.data.text import Text
 
 
 def test_windows_and_their_targets(tmp_path: Path) -> None:
     (tmp_path / "t.txt").write_text("abcdefghij" * 4)
     data = Text(path="t.txt", window=3, clients=2, test_fraction=0.25).load(0, str(tmp_path))
-    assert Targets.of(data) == Targets((3,), 10, integers=True)
+    assert TargetSpec.from_data(data) == TargetSpec((3,), 10, has_integer_inputs=True)
     assert data.num_examples.tolist() == [
         4,
         4,
@@ -77,5 +77,5 @@ def test_unusable_texts_are_rejected(tmp_path: Path, content: Any, options: dict
 
 
 def test_options_that_exclude_each_other_are_reported() -> None:
-    assert {key for key, _ in Text(path="a.txt").problems()} == {"clients"}
-    assert {key for key, _ in Text(path="a.npy", client="x").problems()} == {"client"}
+    assert {key for key, _ in Text(path="a.txt").find_problems()} == {"clients"}
+    assert {key for key, _ in Text(path="a.npy", client="x").find_problems()} == {"client"}

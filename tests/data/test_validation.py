@@ -8,7 +8,7 @@ import pytest
 from fedsim.core import ScenarioError
 from fedsim.data.digits import Digits
 from fedsim.data.reading.validation import use_validation_set
-from fedsim.data.reading.windows import Windows
+from fedsim.data.reading.windows import WindowSplitter
 from fedsim.data.synthetic import Synthetic, SyntheticData
 from fedsim.scenario import from_dict
 
@@ -37,7 +37,9 @@ def test_clients_are_evaluated_on_their_own_validation_examples(own: float | Non
 
 @pytest.mark.parametrize(("stride", "overlap"), [(1, 4), (2, 2), (4, 1)])
 def test_windows_that_overlap_share_no_targets_with_those_held_out(stride: int, overlap: int) -> None:
-    whole = Windows(window=5, stride=stride, test_fraction=0.1).cut([np.arange(60), np.arange(100, 108)], 200, "a text")
+    whole = WindowSplitter(window=5, stride=stride, test_fraction=0.1).build_client_data(
+        [np.arange(60), np.arange(100, 108)], 200, "a text"
+    )
     part = use_validation_set(whole, 0.25, seed=1)
     assert part.test is not None
     assert part.own_test is not None

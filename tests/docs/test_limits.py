@@ -11,7 +11,7 @@ import pytest
 from fedsim.core import ScenarioError
 from fedsim.data.images.decoding import MAX_PIXELS
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
-from fedsim.scenario import expand, load
+from fedsim.scenario import expand_sweep, load
 from fedsim.scenario.checks.consistency import MAX_CLIENTS
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.yaml_reader import MAX_DEPTH
@@ -57,5 +57,5 @@ def test_page_states_the_limits_of_the_source() -> None:
 def test_scenario_beyond_a_limit_is_rejected(subject: str, scenario: Callable[[int], str], tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(scenario(read_stated_limit(subject) + 1))
     with pytest.raises(ScenarioError) as error:
-        expand(load(tmp_path / "s.yaml"))
+        expand_sweep(load(tmp_path / "s.yaml"))
     assert re.search(rf"\b{read_stated_limit(subject)}\b", str(error.value).replace(",", ""))

@@ -106,7 +106,7 @@ def test_readme_shows_the_measured_speeds() -> None:
 def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Yield a temporary folder in which fedsim also looks for built-in strategies."""
     monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(tmp_path)])
-    cached_functions = (strategies.catalogue, get_allowed_values)
+    cached_functions = (strategies.get_catalog, get_allowed_values)
     for function in cached_functions:
         function.cache_clear()
     yield tmp_path
@@ -120,9 +120,9 @@ def test_example_strategy_also_works_as_a_built_in(strategy_folder: Path) -> Non
     page = DOCS / "how-to/custom-strategy.md"
     code, (text,) = read_code_blocks(page, "python")[0], read_code_blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
-    assert "fading" in strategies.catalogue()
+    assert "fading" in strategies.get_catalog()
     # The tests of built-in strategies require that the defaults reduce to FedAvg under full participation.
-    assert vars(strategies.catalogue()["fading"]())["fade"] == 0
+    assert vars(strategies.get_catalog()["fading"]())["fade"] == 0
     scenario, out = yaml.safe_load(text.replace("./fading.py:Fading", "fading")), strategy_folder / "runs"
     assert fedsim.run(scenario, out=out / "whole").final["test_accuracy"] > 0.5
     changes = {"fading": {}, "unfaded": {"strategy__fade": 0}, "fedavg": {"strategy": {"name": "fedavg"}}}
@@ -139,9 +139,9 @@ def test_example_metric_gets_a_column_in_rounds_csv(tmp_path: Path, monkeypatch:
     scenario = {"name": "page", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with monkeypatch.context() as patched:
         patched.setattr(measured, "__path__", [*measured.__path__, str(tmp_path)])
-        registry.collect()
+        registry.load_builtin_metrics()
         fedsim.run(scenario, out=tmp_path / "run")
-    registry.collect()
+    registry.load_builtin_metrics()
     header, row = (tmp_path / "run" / "rounds.csv").read_text().splitlines()
     assert (header.split(",")[-1], row.split(",")[-1]) == ("reply_rate", "1.0")
 

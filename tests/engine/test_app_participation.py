@@ -106,14 +106,14 @@ def test_round_ends_when_strategy_configures_next_round() -> None:
 
     def configure(round: int, looks: int = 1) -> list[int]:
         with participation.configuring_round(round):
-            return [participation.list_available_nodes(look=True).tolist() for _ in range(looks)][-1]
+            return [participation.list_available_nodes(is_poll=True).tolist() for _ in range(looks)][-1]
 
     assert [configure(1), configure(1), configure(2)] == [[0, 1], [0, 1], [2, 3]]
     assert [one.round for one in observed] == [1]
     participation.record_metrics("server", {"accuracy": 0.5, "list": [1]}, 2)
     participation.close()
     assert observed[1].metrics == {"server": {"accuracy": 0.5}}
-    assert observed[1].present.tolist() == [2, 3]
+    assert observed[1].available.tolist() == [2, 3]
     # A strategy that lists the nodes more than twice is waiting for them, so the availability advances by one round.
     assert [configure(3, looks=2), configure(4, looks=3), configure(5)] == [[0, 1], [0, 1], [2, 3]]
 

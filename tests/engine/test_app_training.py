@@ -62,7 +62,7 @@ def test_imported_namespace_package_counts_as_app_source(folder: Path) -> None:
         (folder / "app" / helpers).mkdir()
         (folder / "app" / helpers / "sizes.py").write_text("SCALE = 1\n")
     edit_app(folder, "task.py", "import torch\n", "import torch\nfrom steps.sizes import SCALE\n")
-    sources = read_project(folder / "app").read_sources()
+    sources = read_project(folder / "app").list_source_files()
     assert [name for name in sources if name.endswith("sizes.py")] == ["steps/sizes.py"]
 
 

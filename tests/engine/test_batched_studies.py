@@ -19,7 +19,7 @@ from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.compare import compare
-from fedsim.study.lanes import StreamAssignment, group_into_streams, lane_key
+from fedsim.study.lanes import RunGrouping, compute_batching_key, group_runs_for_batching
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers
@@ -55,8 +55,8 @@ def hashes(folder: Path) -> dict[str, Any]:
 def test_batched_runs_equal_separate_runs(tmp_path: Path) -> None:
     messages: list[str] = []
     scenario = from_dict(SCENARIO | {"compare": RULES})
-    together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, say=messages.append)
-    compare(scenario, seeds=2, out=tmp_path / "alone", parallel=1, lanes=False, say=messages.append)
+    together = compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, on_progress=messages.append)
+    compare(scenario, seeds=2, out=tmp_path / "alone", parallel=1, lanes=False, on_progress=messages.append)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")
     assert ["batch" in message for message in messages] == [True, False]
     assert [entry.label for entry in together.entries[:5]] == [rule["name"] for rule in RULES]
@@ -69,7 +69,7 @@ def test_adaptive_learning_rates_stay_separate_per_run(tmp_path: Path) -> None:
     paced = [{"name": "fedhyper", "form": "cl", "bound": bound} for bound in (1.1, 3.0)]
     scenario = from_dict(SCENARIO | {"compare": [{"name": "fedavg", "correction": one} for one in paced]})
     for folder, lanes in (("together", True), ("alone", False)):
-        compare(scenario, seeds=1, out=tmp_path / folder, parallel=1, lanes=lanes, say=lambda _: None)
+        compare(scenario, seeds=1, out=tmp_path / folder, parallel=1, lanes=lanes, on_progress=lambda _: None)
     ends = hashes(tmp_path / "together")
     assert ends == hashes(tmp_path / "alone")
     assert len({end["params_sha256"] for end in ends.values()}) == 2
@@ -124,7 +124,7 @@ def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest
 def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fedsim.engine.round import rounds
 
-    record = rounds.RoundLoop.record
+    record = rounds.RoundLoop.record_round
     count = 0
 
     def recorded(self: Any, round: int, *rest: Any, **named: Any) -> None:
@@ -134,7 +134,7 @@ def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch
         if count == 10:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(rounds.RoundLoop, "record", recorded)
+    monkeypatch.setattr(rounds.RoundLoop, "record_round", recorded)
     scenario = from_dict(SCENARIO | {"compare": RULES[:2]})
     with pytest.raises(Stopped):
         compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, signals=get_stop_signals())
@@ -154,11 +154,11 @@ def test_runs_are_grouped_by_compatible_settings() -> None:
         for lr in (0.1, 0.2)
     ]
     other = from_dict(SCENARIO | {"model": {"name": "linear"}})
-    assert group_into_streams([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
-    assert group_into_streams(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
-    assert max(len(group) for group in group_into_streams(scenarios, 1, most=3).groups) == 3
-    assert group_into_streams(scenarios, 1, lanes=False) == StreamAssignment(tuple((place,) for place in range(8)), 1)
-    assert lane_key(from_dict(SCENARIO | {"client": {"lane": 1}})) is None
+    assert group_runs_for_batching([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
+    assert group_runs_for_batching(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
+    assert max(len(group) for group in group_runs_for_batching(scenarios, 1, max_group_size=3).groups) == 3
+    assert group_runs_for_batching(scenarios, 1, lanes=False) == RunGrouping(tuple((place,) for place in range(8)), 1)
+    assert compute_batching_key(from_dict(SCENARIO | {"client": {"lane": 1}})) is None
 
 
 @pytest.mark.parametrize(
@@ -172,10 +172,10 @@ def test_runs_are_grouped_by_compatible_settings() -> None:
 )
 def test_groups_are_balanced_over_processes(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
     scenarios = [from_dict(SCENARIO | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
-    found = group_into_streams(
+    found = group_runs_for_batching(
         [one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel
     )
-    assert (found.parallel, [len(group) for group in found.groups]) == (parallel, sizes)
+    assert (found.num_processes, [len(group) for group in found.groups]) == (parallel, sizes)
 
 
 def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ def test_only_heavy_studies_use_several_processes(
     monkeypatch.setattr("fedsim.study.workers.count_usable_cores", lambda: 2)
     scenario = from_dict(SCENARIO | {"compare": RULES[:2], "client": {"local_steps": steps}})
     with pytest.raises(LookupError, match=pattern):
-        compare(scenario, seeds=2, out=tmp_path / "study", say=enough)
+        compare(scenario, seeds=2, out=tmp_path / "study", on_progress=enough)
 
 
 @pytest.mark.full
@@ -223,7 +223,7 @@ def test_runs_of_killed_worker_are_completed(tmp_path: Path) -> None:
             kill_study_workers()
 
     settings = SCENARIO | {"strategy": {"name": "mifa"}, "sweep": {"client.lr": [0.1, 0.05], "seed": [1, 2]}}
-    together = sweep(settings, out=tmp_path / "together", parallel=2, tell=kill)
+    together = sweep(settings, out=tmp_path / "together", parallel=2, on_result=kill)
     assert [point.outcome.status for point in together.points if point.outcome] == ["completed"] * 4
     sweep(settings, out=tmp_path / "alone", parallel=1, lanes=False)
     assert hashes(tmp_path / "together") == hashes(tmp_path / "alone")

@@ -14,7 +14,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.backends.hosted_grid import HostedGrid, assign_nodes
 from fedsim.backends.ray import hosts as ray_hosts
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)
 """The number of examples of each client. With a batch size of 8, their step counts and last batches differ."""
@@ -105,14 +105,14 @@ def test_nodes_move_between_hosts_unless_clients_have_state(
     strategy: str, moves: bool, two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[dict[str, list[int]]] = []
-    gather = HostedGrid.gather
+    gather = HostedGrid.gather_replies
 
     def watched(grid: HostedGrid, message_ids: Sequence[str]) -> Any:
         contents = gather(grid, message_ids)
-        seen.append(grid.served)
+        seen.append(grid.nodes_run_by_host)
         return contents
 
-    monkeypatch.setattr(HostedGrid, "gather", watched)
+    monkeypatch.setattr(HostedGrid, "gather_replies", watched)
     source = scenario(tmp_path, "linear", rounds=8, strategy={"name": strategy})
     source |= {"participation": {"kind": "uniform", "size": 5}}
     fedsim.run(source | {"engine": two_hosts | {"nodes": 6}}, out=tmp_path / "run")
@@ -142,6 +142,6 @@ def test_ray_object_store_is_freed_after_each_round(
     source = scenario(tmp_path, "mlp", rounds=12)
     source |= {"model": {"name": "mlp", "hidden": [1024]}}  # At 127 KB, it is sent separately from the messages.
     source |= {"engine": {"kind": "ray", "hosts": 2, "address": cluster}}
-    execute(read(source, {}), out=tmp_path / "run", at=at)
+    execute_run(read(source, {}), out=tmp_path / "run", on_phase=at)
     assert len(counts) == 12
     assert counts[-1] <= max(counts[2:6])

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core.state import OUTLINE, flatten, restore
-from fedsim.engine.round.measure import RunTotals, WeightTotals
+from fedsim.core.state import OUTLINE, flatten_state, restore_state
+from fedsim.engine.round.measure import InverseProbabilityTotals, RunTotals
 from fedsim.engine.round.server_loop import TrainingState
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from fedsim.scenario import from_dict
 from fedsim.server.coordinator import ServerState
 
@@ -26,7 +26,7 @@ NAMES = {
 
 def state(fill: float) -> TrainingState:
     three, counts = np.full(3, fill), np.full(3, int(fill))
-    weights = WeightTotals(int(fill), three, three, counts)
+    weights = InverseProbabilityTotals(int(fill), three, three, counts)
     totals = RunTotals(counts, three, fill, fill, weights)
     return TrainingState(int(fill), ServerState(np.full(2, fill, np.float32), (), None), totals)
 
@@ -42,16 +42,16 @@ def test_checkpoint_array_names_are_stable(tmp_path: Path) -> None:
         "strategy": {"name": "fedau"},
         "checkpoint": {"every": 2},
     }
-    execute(from_dict(scenario), out=tmp_path / "run")
+    execute_run(from_dict(scenario), out=tmp_path / "run")
     with np.load(tmp_path / "run" / "checkpoints" / "round-00000002" / "state.npz") as saved:
         names = {f"{prefix}.{name}" for prefix, names in NAMES.items() for name in names}
         assert set(saved.files) == {*names, OUTLINE}
 
 
 def test_totals_are_restored_from_their_old_saved_name() -> None:
-    saved = flatten(state(7.0))
+    saved = flatten_state(state(7.0))
     assert saved["ledger.weights.total"].tolist() == [7.0, 7.0, 7.0]
-    found = restore(state(0.0), saved)
+    found = restore_state(state(0.0), saved)
     assert found.totals.weights is not None
     assert (found.round, found.totals.virtual_s, found.totals.weights.rounds) == (7, 7.0, 7)
     assert found.totals.effective_weights.tolist() == [7.0, 7.0, 7.0]

@@ -14,8 +14,8 @@ import fedsim
 from fedsim.api import read
 from fedsim.clients.client_evaluation import average_by_participation_decile, summarize_distribution
 from fedsim.clients.training import Trainer
-from fedsim.core import FedsimError, LocalWork, ScenarioError, rng
-from fedsim.engine.experiment import Experiment, build
+from fedsim.core import FedsimError, LocalTrainingConfig, ScenarioError, rng
+from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.run import resume
 
 SCENARIO: dict[str, Any] = {
@@ -34,7 +34,7 @@ EVALUATE = {"every": 2, "clients": "all", "personal_epochs": 1}
 
 
 def build_with_evaluation(settings: dict[str, Any] = SCENARIO, **evaluate: Any) -> Experiment:
-    return build(read(settings | {"evaluate": {"every": 2, "clients": "all"} | evaluate}, {}))
+    return build_experiment(read(settings | {"evaluate": {"every": 2, "clients": "all"} | evaluate}, {}))
 
 
 def params_of(experiment: Experiment) -> npt.NDArray[np.float32]:
@@ -44,7 +44,7 @@ def params_of(experiment: Experiment) -> npt.NDArray[np.float32]:
 
 def accuracy(params: npt.NDArray[np.float32], experiment: Experiment, data: Any, client: int) -> float:
     """Return a linear model's accuracy on what one client holds in `data`, by hand."""
-    weight, bias = experiment.trainer.layout.views(params).values()
+    weight, bias = experiment.trainer.layout.split_into_views(params).values()
     count = int(data.num_examples[client])
     rows = data.rows(np.array([client]), np.arange(count)[None])
     x = rows.x.reshape(count, -1).astype(np.float64)
@@ -54,11 +54,11 @@ def accuracy(params: npt.NDArray[np.float32], experiment: Experiment, data: Any,
 @pytest.mark.parametrize("settings", [SCENARIO, WITH_TEST_SPLIT], ids=["training examples", "own test part"])
 def test_client_metrics_match_loop_over_clients(settings: dict[str, Any]) -> None:
     experiment = build_with_evaluation(settings)
-    assert experiment.judge is not None
+    assert experiment.client_evaluation is not None
     params, data = params_of(experiment), experiment.data
     held: Any = data if settings is SCENARIO else data.own_test  # type: ignore[attr-defined]
     each = np.array([accuracy(params, experiment, held, client) for client in range(12)])
-    found, _ = experiment.judge.evaluate(((params, None),), 0)
+    found, _ = experiment.client_evaluation.evaluate(((params, None),), 0)
     wanted = {"mean": each.mean(), "sd": each.std(), "worst_decile": np.sort(each)[:2].mean()}  # 12 / 10, rounded up
     wanted |= {f"q{q}": np.quantile(each, q / 100) for q in (10, 50, 90)}
     for key, value in wanted.items():
@@ -68,21 +68,21 @@ def test_client_metrics_match_loop_over_clients(settings: dict[str, Any]) -> Non
     assert found["client_accuracy_p3"] == pytest.approx(each[7], abs=1e-12)
     assert found["client_accuracy_p10"] == pytest.approx(each[0], abs=1e-12)
     on = "the training examples of each client" if settings is SCENARIO else "the own test part of each client"
-    assert dict(experiment.judge.description) == {"metric": "accuracy", "clients": 12, "on": on}
-    assert set(found) == set(experiment.judge.names)
+    assert dict(experiment.client_evaluation.description) == {"metric": "accuracy", "clients": 12, "on": on}
+    assert set(found) == set(experiment.client_evaluation.metric_names)
 
 
 def test_personal_metrics_match_separate_fine_tuning() -> None:
     experiment = build_with_evaluation(WITH_TEST_SPLIT, personal_epochs=2)
-    assert experiment.judge is not None
+    assert experiment.client_evaluation is not None
     params, data, scenario = params_of(experiment), experiment.data, experiment.scenario
-    work = LocalWork(local_epochs=2, batch_size=8, lr=0.2)
-    trainer = Trainer(scenario.model, work, data, rng.digest(4, "evaluate.personal") >> 65)
+    work = LocalTrainingConfig(local_epochs=2, batch_size=8, lr=0.2)
+    trainer = Trainer(scenario.model, work, data, rng.derive_key(4, "evaluate.personal") >> 65)
     each = []
     for client in range(12):
         (lane,) = trainer.train_lanes(params, np.array([client]), 3)
         each.append(accuracy(params + lane.deltas[0], experiment, data.own_test, client))  # type: ignore[attr-defined]
-    found, _ = experiment.judge.evaluate(((params, None),), 3)
+    found, _ = experiment.client_evaluation.evaluate(((params, None),), 3)
     assert found["personal_accuracy_mean"] == pytest.approx(np.mean(each), abs=1e-12)
     assert found["personal_accuracy_sd"] == pytest.approx(np.std(each), abs=1e-12)
     assert found["personal_accuracy_mean"] > found["client_accuracy_mean"]
@@ -99,17 +99,17 @@ def test_worst_decile_follows_metric_direction_and_ignores_nan() -> None:
 
 
 def test_evaluated_clients_are_sampled_by_seed() -> None:
-    few = build_with_evaluation(clients=5).judge
+    few = build_with_evaluation(clients=5).client_evaluation
     assert few is not None
-    assert len(few.clients.clients) == 5
+    assert len(few.evaluator.clients) == 5
     again, other = (
-        build_with_evaluation(clients=5).judge,
-        build_with_evaluation(SCENARIO | {"seed": 5}, clients=5).judge,
+        build_with_evaluation(clients=5).client_evaluation,
+        build_with_evaluation(SCENARIO | {"seed": 5}, clients=5).client_evaluation,
     )
     assert again is not None
     assert other is not None
-    np.testing.assert_array_equal(few.clients.clients, again.clients.clients)
-    assert few.clients.clients.tolist() != other.clients.clients.tolist()
+    np.testing.assert_array_equal(few.evaluator.clients, again.evaluator.clients)
+    assert few.evaluator.clients.tolist() != other.evaluator.clients.tolist()
     assert few.probabilities is None  # fewer than ten have no tenths
 
 
@@ -176,7 +176,7 @@ def test_custom_data_can_mark_client_test_examples(tmp_path: Path) -> None:
     data = {"dataset": "./mine.py:load", "partition": {"kind": "natural", "column": "client"}}
     settings = SCENARIO | {"data": data, "participation": {"kind": "full"}, "evaluate": {"every": 2, "clients": "all"}}
     (tmp_path / "own.yaml").write_text(json.dumps(settings))  # JSON is YAML
-    experiment = build(read(tmp_path / "own.yaml", {}))
+    experiment = build_experiment(read(tmp_path / "own.yaml", {}))
     own: Any = experiment.data.own_test  # type: ignore[attr-defined]
     assert own.num_examples.tolist() == [1, 1, 1, 1]
     assert experiment.data.num_examples.tolist() == [4, 4, 4, 4]
@@ -184,7 +184,7 @@ def test_custom_data_can_mark_client_test_examples(tmp_path: Path) -> None:
     assert experiment.data.test is not None
     assert len(experiment.data.test) == 4  # no x_test: the own parts of all
     with pytest.raises(FedsimError, match=r"test .*\(20,\).*\(19,\)"):
-        build(read(tmp_path / "own.yaml", {"data__broken": True}))
+        build_experiment(read(tmp_path / "own.yaml", {"data__broken": True}))
 
 
 @pytest.mark.parametrize(
@@ -217,4 +217,4 @@ def test_unsupported_client_evaluation_is_rejected(changes: dict[str, Any], mess
 def test_empty_client_test_split_is_rejected() -> None:
     data = SCENARIO["data"] | {"test_per_client": 0.001}
     with pytest.raises(ScenarioError, match=r"data.test_per_client: .*0.001"):
-        build(read(SCENARIO | {"data": data}, {}))
+        build_experiment(read(SCENARIO | {"data": data}, {}))

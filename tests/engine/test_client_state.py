@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.formats import row_bytes
+from fedsim.clients.formats import count_row_bytes
 from fedsim.clients.memory import Memory
 from fedsim.core import Cohort, Population, Rule, Task
 from fedsim.core.sums import Dot, LinearSum, Sums, Vector
@@ -107,18 +107,18 @@ def test_int8_rounding_is_unbiased_and_reproducible() -> None:
     row = np.random.default_rng(0).standard_normal(500).astype(np.float32)
     rows, clients = np.tile(row, (400, 1)), np.arange(400)
     memory, other = (Memory(500, "int8", seed=3, name="control") for _ in range(2))
-    memory.open(1)
+    memory.begin_round(1)
     memory.write(clients, rows)
     memory.commit()
     _, kept = memory.read(clients)
     step = float(np.abs(row).max()) / 127
     assert float(np.abs(kept - rows).max()) <= step * 1.001
     assert float(np.abs(kept.mean(axis=0) - row).max()) < 5 * step / np.sqrt(400 * 12) * 2
-    other.open(1)
-    assert other.stored(clients[7:9], rows[7:9]).tobytes() == kept[7:9].tobytes()
-    other.open(2)
-    assert other.stored(clients[7:9], rows[7:9]).tobytes() != kept[7:9].tobytes()
-    assert row_bytes(500, "int8") == 504
+    other.begin_round(1)
+    assert other.round_to_storage_format(clients[7:9], rows[7:9]).tobytes() == kept[7:9].tobytes()
+    other.begin_round(2)
+    assert other.round_to_storage_format(clients[7:9], rows[7:9]).tobytes() != kept[7:9].tobytes()
+    assert count_row_bytes(500, "int8") == 504
 
 
 @dataclass(frozen=True)
@@ -136,7 +136,7 @@ class RequestsEverything(Rule):
     """Requests a sum over all stored updates, and three dot products."""
 
     linear: ClassVar[bool] = False
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
 
     def start(self, params: Any, population: Population) -> ReceivedSums:
         return ReceivedSums(np.zeros(len(params)), np.zeros(3), 0.0, population)
@@ -185,7 +185,7 @@ def test_sums_over_all_memories_and_dot_products_match_hand_calculation(nodes: i
 def test_missing_memory_counts_as_zero_in_dot_products() -> None:
     @dataclass(frozen=True, kw_only=True)
     class WithoutMemories(RequestsEverything):
-        remembers: ClassVar[bool] = False
+        stores_updates: ClassVar[bool] = False
 
         def ask(self, state: ReceivedSums, cohort: Cohort) -> dict[str, LinearSum | Dot]:
             return {name: asked for name, asked in super().ask(state, cohort).items() if name != "all"}
@@ -203,9 +203,9 @@ def test_repeated_task_updates_stored_vectors_once() -> None:
     rule = FedAvg(correction=Scaffold())
     _, strategy, grid = play(rule, population(2), [[0, 1]], delta, size=2, nodes=1)
     node = grid.nodes[0]
-    order = strategy.order(strategy.state, Cohort(2, np.arange(2)))  # type: ignore[arg-type]  # there is a state
+    order = strategy.build_instructions(strategy.state, Cohort(2, np.arange(2)))  # type: ignore[arg-type]  # there is a state
     asked = {"gain": LinearSum(np.ones(2), -np.ones(2), stored=True, of="control")}
-    task = Task(2, np.zeros(2, np.float32), np.arange(2), asked, order=order)
+    task = Task(2, np.zeros(2, np.float32), np.arange(2), asked, instructions=order)
     one, again = (node.train(task).sums["gain"].tobytes() for _ in range(2))
     assert one == again
     assert node.train(replace(task, round=5)).sums["gain"].tobytes() != one

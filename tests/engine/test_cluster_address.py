@@ -15,7 +15,7 @@ from ray._private import services
 
 import fedsim
 from fedsim.backends.ray import cluster as ray_cluster
-from fedsim.backends.ray.session import start
+from fedsim.backends.ray.session import start_local_session
 from fedsim.core import CapacityError, ClusterLostError, ScenarioError
 from fedsim.system.signals import Stopped, get_stop_signals
 
@@ -50,7 +50,7 @@ def test_unreachable_address_exits_with_code_5(tmp_path: Path) -> None:
 
 
 def test_address_of_non_ray_server_is_rejected(silent_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ray_cluster, "CONNECT_S", 0.2)
+    monkeypatch.setattr(ray_cluster, "CONNECT_TIMEOUT_S", 0.2)
     with pytest.raises(ClusterLostError, match=silent_server):
         ray_cluster.check_reachable(silent_server)
 
@@ -127,7 +127,7 @@ def test_ray_start_stops_waiting_after_crash_or_interrupt(
     monkeypatch.setattr(services, "get_node", silent)
     monkeypatch.setattr(services, "ConsolePopen", lambda **_: Mock(poll=lambda: ended))
     with pytest.raises(error), get_stop_signals().handling(), get_stop_signals().deferring():
-        start(tmp_path / "session", init)
+        start_local_session(tmp_path / "session", init)
 
 
 @pytest.mark.parametrize(("ends", "sessions"), [([None, None], 1), ([None, 1], 2)], ids=["slow", "lost once"])
@@ -138,5 +138,5 @@ def test_ray_start_survives_delay_or_one_crash(
     popen = Mock(return_value=Mock(poll=Mock(side_effect=ends)))
     monkeypatch.setattr(services, "get_node", node)
     monkeypatch.setattr(services, "ConsolePopen", popen)
-    start(tmp_path / "session", lambda: (services.ConsolePopen(), services.get_node()))
+    start_local_session(tmp_path / "session", lambda: (services.ConsolePopen(), services.get_node()))
     assert (node.call_count, popen.call_count) == (3, sessions)

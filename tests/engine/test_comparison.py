@@ -20,7 +20,7 @@ from fedsim.data.quadratic import Quadratic
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
 from fedsim.study.compare import compare
-from fedsim.study.strategies import build_label, get_compared_entries, parse, read_with_strategies
+from fedsim.study.strategies import build_label, get_compared_entries, load_with_strategies, parse_strategies
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -67,8 +67,8 @@ def test_means_and_paired_differences_match_hand_calculation(toy: Comparison) ->
 def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
     # The target is a distance of 0.3 from 8/3. mifa (3, 8/3, ...) reaches it in round 2, fedavg (5/2, ...) in round 1.
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
-    assert [one.round for one in found.reached["fedavg"]] == [1, 1]
-    assert [one.round for one in found.reached["mifa"]] == [2, 2]
+    assert [one.round for one in found.rounds_to_target["fedavg"]] == [1, 1]
+    assert [one.round for one in found.rounds_to_target["mifa"]] == [2, 2]
     assert found.table.loc["mifa", "rounds_to_target_difference"] == 1.0
     never = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", -1.0))
     assert bool(never.table.loc["mifa", "rounds_to_target_censored"])
@@ -102,8 +102,8 @@ def build_comparison(curves: dict[str, list[list[float]]], metric: str, **ends: 
 def test_run_stopped_without_progress_never_reaches_target() -> None:
     gave_up = RunResult(Path(), "stopped", {"gave_up": True})
     found = build_comparison({"a": [[0.1, 0.2, 0.8]] * 5, "b": [[0.1, 0.1]] * 5}, "test_accuracy", b=gave_up)
-    assert found.reached["b"] == [RoundsToTarget(2, censored=True)] * 5
-    assert found.reached_p("b") < 0.01
+    assert found.rounds_to_target["b"] == [RoundsToTarget(2, censored=True)] * 5
+    assert found.compute_log_rank_p_value("b") < 0.01
 
 
 @pytest.mark.parametrize(
@@ -188,16 +188,16 @@ def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
 
 def test_finished_runs_are_reused_when_strategy_is_added(noisy: Comparison) -> None:
     finished: list[ComparedRun] = []
-    scenario = read_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
-    again = compare(scenario, seeds=3, out=noisy.folder, tell=finished.append)
-    assert [entry.outcome.recognised for entry in finished] == [True, True, True, False] * 3
+    scenario = load_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
+    again = compare(scenario, seeds=3, out=noisy.folder, on_result=finished.append)
+    assert [entry.outcome.was_reused for entry in finished] == [True, True, True, False] * 3
     assert again.table.loc["fedvarp", "test_loss"] == noisy.table.loc["fedvarp", "test_loss"]
 
 
 def test_run_with_different_rounds_is_not_reused(toy: Comparison) -> None:
     finished: list[ComparedRun] = []
-    compare(read_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, tell=finished.append)
-    assert not finished[0].outcome.recognised
+    compare(load_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, on_result=finished.append)
+    assert not finished[0].outcome.was_reused
     assert finished[0].outcome.summary["rounds"] == 6
 
 
@@ -231,7 +231,10 @@ def test_runs_missing_from_database_are_reported(tmp_path: Path) -> None:
     (tmp_path / "fedsim.db").unlink()
     again = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
     assert again.table.loc["mifa", "distance"] == first.table.loc["mifa", "distance"]
-    assert (first.lost, [entry.label for entry in again.lost]) == ([], ["fedavg", "mifa"])
+    assert (first.runs_missing_from_database, [entry.label for entry in again.runs_missing_from_database]) == (
+        [],
+        ["fedavg", "mifa"],
+    )
     assert again.target is None
     assert "missing" in (tmp_path / "all" / "comparison.html").read_text()
 
@@ -274,7 +277,7 @@ def test_unknown_or_ambiguous_baseline_is_rejected(tmp_path: Path) -> None:
 
 
 def test_strategies_can_be_text_mappings_or_rules() -> None:
-    scenario = read_with_strategies(
+    scenario = load_with_strategies(
         NOISY, ["fedau:cutoff=2", {"name": "fedavg"}, FedStale(beta=0.25), FedAU(cutoff=None)], []
     )
     assert list(get_compared_entries(scenario)) == [
@@ -286,19 +289,19 @@ def test_strategies_can_be_text_mappings_or_rules() -> None:
 
 
 def test_compare_list_of_scenario_is_the_default() -> None:
-    scenario = read_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
+    scenario = load_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
     assert list(get_compared_entries(scenario)) == ["mifa", "fedvarp"]
 
 
 def test_compared_strategy_does_not_inherit_scenario_options() -> None:
-    scenario = read_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
+    scenario = load_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
     assert build_label(get_compared_entries(scenario)["mifa"]) == "mifa"
 
 
 @pytest.mark.parametrize("text", ["", "fedavg,", "fedstale:beta", "fedstale:beta=", "beta=0.3", ":beta=1"])
 def test_malformed_strategy_list_is_rejected(text: str) -> None:
     with pytest.raises(ScenarioError, match=r"--strategies: .*write"):
-        parse(text)
+        parse_strategies(text)
 
 
 @pytest.mark.ray

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -26,7 +26,7 @@ CUTOFF = 10
 def long_run_mean(rule: Rule, seed: int) -> float:
     """Return the time average of w under w' = w + v, delta_i = -lr (w - c_i), float64 throughout."""
     population = Population(np.ones(N, np.int64), np.full(N, 1 / N), P)
-    present = stream(seed, "long-run").random((ROUNDS, N)) < P
+    present = create_generator(seed, "long-run").random((ROUNDS, N)) < P
     state: Any = rule.start(np.zeros(1, np.float32), population)
     w, memory, total = 3.0, np.zeros(N), 0.0
     for round, row in enumerate(present, start=1):

@@ -11,7 +11,7 @@ import pytest
 import fedsim
 from fedsim.clients import training
 from fedsim.engine.run import session
-from fedsim.engine.run.folder import write_note
+from fedsim.engine.run.folder import write_run_metadata
 from fedsim.study.verify import verify
 
 NETS = Path(__file__).parents[1] / "clients" / "conv_nets.py"
@@ -53,7 +53,7 @@ def read_result(run):
 
 
 def write_metadata_without_kernel(folder, *arguments):
-    write_note(folder, *arguments)
+    write_run_metadata(folder, *arguments)
     note = json.loads((folder / ".run.json").read_text())
     del note["cpu_kernel"]
     (folder / ".run.json").write_text(json.dumps(note))
@@ -83,8 +83,8 @@ def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
 
     tuned, tuned_half = run_both("tuned")
     with monkeypatch.context() as earlier:  # Earlier versions had no tuned kernels, and recorded no kernel.
-        earlier.setattr(training, "tune", lambda choice, *_: choice)
-        earlier.setattr(session, "write_note", write_metadata_without_kernel)
+        earlier.setattr(training, "choose_convolution_kernel", lambda choice, *_: choice)
+        earlier.setattr(session, "write_run_metadata", write_metadata_without_kernel)
         stored, stored_half = run_both("stored")
     assert stored.summary["scenario_hash"] == tuned.summary["scenario_hash"]
     assert stored.summary["params_sha256"] != tuned.summary["params_sha256"]

@@ -20,17 +20,17 @@ from torch.nn.functional import cross_entropy
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.batches import draw
+from fedsim.clients.batches import draw_batches
 from fedsim.core import ScenarioError, rng
-from fedsim.engine.experiment import build as experiment_of
-from fedsim.engine.run.checksums import FILES, file_checksums
+from fedsim.engine.experiment import build_experiment as experiment_of
+from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.run import resume
 from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules import generators
-from fedsim.models.modules.building import build
-from fedsim.models.starting import Weights
+from fedsim.models.modules.building import build_model
+from fedsim.models.starting import WeightsFile
 from fedsim.study.verify import verify
 from tests.engine.matrix import full_except
 from tests.models.own import Layers, LowRank, Normalised
@@ -65,7 +65,7 @@ def run_plain_fedavg(mode: str, rounds: int) -> dict[str, torch.Tensor]:
     """FedAvg over whole state_dicts: SGD on the same batches, dropout under the same keys, plain averages."""
     experiment = experiment_of(read(SCENARIO, {}))
     data, work, seed = experiment.data, experiment.scenario.client, 3
-    module = build(Normalised(buffers=mode), data.input_shape, data.num_classes, seed)  # type: ignore[arg-type]
+    module = build_model(Normalised(buffers=mode), data.input_shape, data.num_classes, seed)  # type: ignore[arg-type]
     global_state = {name: value.clone() for name, value in module.state_dict().items()}
     trains = [name for name, _ in module.named_parameters()]
     first = {name: value for name, value in global_state.items() if name not in trains}
@@ -82,12 +82,12 @@ def run_plain_fedavg(mode: str, rounds: int) -> dict[str, torch.Tensor]:
                 module.norm.eval()  # type: ignore[operator, union-attr]
             optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
             one = np.array([client])
-            batches = draw(work, seed, round, one, data.num_examples[one])
-            for number, size in enumerate(batches.cuts.get_client_sizes(0), 1):
+            batches = draw_batches(work, seed, round, one, data.num_examples[one])
+            for number, size in enumerate(batches.batch_sizes.get_client_sizes(0), 1):
                 examples = data.rows(one, batches.positions[:1, number - 1, :size])
                 optimizer.zero_grad()
                 with generators.restoring_generators():
-                    generators.seed_from_key(rng.digest(seed, "draws", round, int(client), number))
+                    generators.seed_from_key(rng.derive_key(seed, "draws", round, int(client), number))
                     output = module(torch.from_numpy(np.array(examples.x[0])))
                 cross_entropy(output, torch.from_numpy(np.array(examples.y[0]))).backward()
                 optimizer.step()
@@ -143,7 +143,7 @@ def test_same_seed_repeats_and_other_seed_differs(tmp_path: Path) -> None:
 @pytest.mark.parametrize("lane", ["auto", 1])
 def test_only_trainable_adapter_is_updated_and_sent(lane: Any, tmp_path: Path) -> None:
     found = run(LowRank(), tmp_path / "run", client={**SCENARIO["client"], "lane": lane})
-    base = build(LowRank(), (64,), 10, 3).state_dict()["base.weight"].numpy()
+    base = build_model(LowRank(), (64,), 10, 3).state_dict()["base.weight"].numpy()
     assert np.array_equal(saved(tmp_path / "run")["base.weight"], base)
     rows = found.rounds[found.rounds["round"] == 1]
     assert dict(zip(rows.metric, rows.value, strict=True))["bytes_down"] == 3 * 4 * (2 * 64 + 10 * 2)
@@ -188,20 +188,24 @@ def test_verify_accepts_old_run_without_frozen_tensors(tmp_path: Path) -> None:
     trained = fedsim.run(SCENARIO, model=Tied, out=tmp_path / "run", rounds=1)
     arrays = {name: value for name, value in saved(trained.folder).items() if not name.startswith("base")}
     np.savez(trained.folder / "params.npz", **arrays)
-    write_summary(trained.folder / "summary.json", {**trained.summary, FILES: file_checksums(trained.folder)})
+    write_summary(
+        trained.folder / "summary.json", {**trained.summary, CHECKSUMS_KEY: compute_file_checksums(trained.folder)}
+    )
     assert not verify(trained.folder).differences
     np.savez(trained.folder / "params.npz", **arrays | {"scale": arrays["scale"] + 1})
-    write_summary(trained.folder / "summary.json", {**trained.summary, FILES: file_checksums(trained.folder)})
+    write_summary(
+        trained.folder / "summary.json", {**trained.summary, CHECKSUMS_KEY: compute_file_checksums(trained.folder)}
+    )
     assert verify(trained.folder).differences == ("params.npz: scale differs",)
 
 
 def test_initial_weights_are_loaded_from_file(tmp_path: Path) -> None:
     experiment = experiment_of(read(SCENARIO, {}))
-    module = build(Normalised(), experiment.data.input_shape, 10, 99)
+    module = build_model(Normalised(), experiment.data.input_shape, 10, 99)
     with torch.no_grad():
         module.norm.running_mean += 0.5  # type: ignore[operator, union-attr]
     save_file(module.state_dict(), tmp_path / "w.safetensors")
-    model = Normalised(init=Weights(file=str(tmp_path / "w.safetensors")))
+    model = Normalised(init=WeightsFile(file=str(tmp_path / "w.safetensors")))
     made = experiment_of(replace(read(SCENARIO, {}), model=model)).trainer
     named = made.to_state_dict(made.create_initial_model())
     for name, value in module.state_dict().items():
@@ -224,7 +228,7 @@ def test_initial_weights_are_loaded_from_file(tmp_path: Path) -> None:
 
 def test_builtin_model_starts_from_file_or_module_init(tmp_path: Path) -> None:
     data = experiment_of(read(SCENARIO, {})).data
-    module = build(Mlp(init="module"), data.input_shape, 10, 3)
+    module = build_model(Mlp(init="module"), data.input_shape, 10, 3)
     (tmp_path / "w.safetensors").write_bytes(b"nothing")
     scenario = {**SCENARIO, "model": {"name": "mlp", "init": {"file": "w.safetensors"}}}
     (tmp_path / "s.yaml").write_text(json.dumps(scenario))

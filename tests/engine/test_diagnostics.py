@@ -42,7 +42,7 @@ class Mean:
 class MisleadingNames(Rule):
     """A rule whose `mean` and `cutoff` mean something else than in the built-in rules."""
 
-    remembers: ClassVar[bool] = True
+    stores_updates: ClassVar[bool] = True
     name: Literal["homonyms"] = "homonyms"
     cutoff: int = 7
 
@@ -61,7 +61,7 @@ class MisleadingNames(Rule):
 class WithDiagnostics(MisleadingNames):
     """A rule that reports a metric, estimated weights, and a per-client vector of its own."""
 
-    def diagnostics(self, state: Mean, cohort: Cohort) -> Diagnostics:
+    def build_diagnostics(self, state: Mean, cohort: Cohort) -> Diagnostics:
         vectors = {"weight": np.array([1.0, 2.0, 3.0]), "trust": np.arange(3.0) + cohort.round}
         return Diagnostics({"num_cutoffs": float(len(cohort))}, vectors)
 

@@ -90,13 +90,13 @@ def test_unsupported_features_are_rejected_on_flower_engine(extra: Any, pattern:
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_memory_snapshot_includes_pending_writes(dtype: Any) -> None:
     memory = Memory(3, dtype)
-    memory.open(1)
+    memory.begin_round(1)
     memory.write(np.array([4, 2]), np.array([[1, 2, 3], [4, 5, 6]], np.float32))
-    memory.open(2)
+    memory.begin_round(2)
     memory.write(np.array([2]), np.array([[7, 8, 9]], np.float32))
     for reopened, expected in ((2, [4, 5, 6]), (3, [7, 8, 9])):  # the round once more, or the next one
         other = Memory(3, dtype)
         other.load_snapshot(memory.snapshot())
-        other.open(reopened)
+        other.begin_round(reopened)
         assert other.read(np.array([2]))[1].tolist() == [expected]
         assert other.num_clients == 2

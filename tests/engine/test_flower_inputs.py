@@ -81,7 +81,7 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
 def test_save_fails_while_a_node_is_lost(stateful: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     link = Link([])
     grid = FlowerGrid(cast("Grid", link), 1, stateful=stateful)
-    monkeypatch.setattr("fedsim.backends.flower.grid.LOOK_S", 0.0)
+    monkeypatch.setattr("fedsim.backends.flower.grid.CONNECTION_CHECK_S", 0.0)
     monkeypatch.setattr(link, "push_messages", lambda _: ["never answered"])
     monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
     with pytest.raises(HostLostError if stateful else KeyboardInterrupt):

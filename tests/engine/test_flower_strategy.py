@@ -61,11 +61,11 @@ def run_in_fedsim(folder: Path, rounds: int, **options: Any) -> dict[str, Any]:
         "client": {"app": "./app"},
         **options,
     }
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
     from fedsim.scenario import from_dict
 
     scenario = from_dict(settings, folder=str(folder))
-    trainer = build(scenario).trainer
+    trainer = build_experiment(scenario).trainer
     np.savez(folder / "start.npz", **trainer.to_state_dict(trainer.create_initial_model()))
     done = fedsim.run(scenario, out=folder / "own")
     with np.load(done.folder / "params.npz") as params:
@@ -131,7 +131,7 @@ def test_strategy_runs_in_flower_simulation(folder: Path) -> None:
 def test_options_apply_to_rule_name_and_rule_object(rule: Any) -> None:
     made = fedsim.flower.strategy(rule, num_clients=3, probabilities="estimated", beta=0.9, seed=4)  # type: ignore[attr-defined]
     assert (made.rule.beta, made.rule.probabilities) == (0.9, "estimated")
-    assert (made.population.seed, made.population.coins) == (4, True)
+    assert (made.population.seed, made.population.has_independent_participation) == (4, True)
 
 
 def test_invalid_options_and_unsupported_rules_are_rejected() -> None:

@@ -56,7 +56,7 @@ def test_ray_hosts_equal_serial(ticks: Any, cluster: str, tmp_path: Path) -> Non
 @pytest.mark.full
 def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[int] = []
-    send, collect = RayGrid.send, RayGrid._collect
+    send, collect = RayGrid.send_job, RayGrid._collect
 
     def counted_send(self: Any, job: Any) -> Any:
         passed.append(len(ray.cloudpickle.dumps(job.calls)))
@@ -69,7 +69,7 @@ def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatc
         assert all(isinstance(reference, ray.ObjectRef) for reference in published)
         return replies, seconds, published
 
-    monkeypatch.setattr(RayGrid, "send", counted_send)
+    monkeypatch.setattr(RayGrid, "send_job", counted_send)
     monkeypatch.setattr(RayGrid, "_collect", counted_collect)
     totals = []
     for width in (8, 800):
@@ -92,7 +92,7 @@ def test_a_lost_host_rolls_the_run_back_to_identical_results(
     scenario = {**SCENARIO, "checkpoint": {"every": 2}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
     killed: list[int] = []
-    submit = RayGrid.submit
+    submit = RayGrid.submit_messages
 
     def kill_and_submit(self: Any, batch: Any) -> None:
         kinds = {(message.metadata.group_id, message.metadata.message_type) for message in batch.values()}
@@ -101,7 +101,7 @@ def test_a_lost_host_rolls_the_run_back_to_identical_results(
             ray.kill(self.hosts.actors[victim], no_restart=True)
         submit(self, batch)
 
-    monkeypatch.setattr(RayGrid, "submit", kill_and_submit)
+    monkeypatch.setattr(RayGrid, "submit_messages", kill_and_submit)
     run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
     assert killed
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]

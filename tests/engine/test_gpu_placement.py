@@ -7,9 +7,9 @@ import yaml
 
 from fedsim.backends.gpus import GpuPlacement, place_hosts
 from fedsim.clients import gpu
-from fedsim.engine.run.gpu_hosts import place_on_ray, report_idle_gpus
-from fedsim.scenario import Ray, from_dict, scenario_hash
-from fedsim.scenario.sections import requested_device
+from fedsim.engine.run.gpu_hosts import place_hosts_on_ray_gpus, report_idle_gpus
+from fedsim.scenario import RayEngine, from_dict, scenario_hash
+from fedsim.scenario.sections import get_requested_device
 from tests.commands import fedsim
 
 SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
@@ -35,7 +35,7 @@ def test_hosts_fill_and_spread_over_gpus(gpus, nodes, hosts, gpus_per_host, expe
 def test_gpus_on_machines_without_the_other_resources_do_not_count():
     machines = [{"GPU": 1, "CPU": 8, "big": 4}, {"GPU": 4, "CPU": 8}]
     assert place_hosts(machines, 4, resources={"big": 1}).hosts == 1
-    assert place_hosts(machines, 4, 2, resources={"big": 1}).reserved == 0.5
+    assert place_hosts(machines, 4, 2, resources={"big": 1}).reserved_gpus == 0.5
 
 
 def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
@@ -60,13 +60,13 @@ def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
     monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "Resources": resources}])
     monkeypatch.setattr("ray.cluster_resources", lambda: resources)
     monkeypatch.setattr("fedsim.backends.ray.autoscaler.read_autoscaler_status", lambda: None)
-    assert place_on_ray(Ray(address="auto", **options), 4, pytest.fail) == expected
+    assert place_hosts_on_ray_gpus(RayEngine(address="auto", **options), 4, pytest.fail) == expected
 
 
 def test_the_device_keys_change_no_hash_and_cpu_overrides_gpus_per_host():
     engines = [{}, {"device": "cuda"}, {"kind": "ray", "device": "auto", "deterministic": False}]
     assert len({scenario_hash(from_dict(SCENARIO | {"engine": engine})) for engine in engines}) == 1
-    assert requested_device(Ray(gpus_per_host=1, device="cpu")) == "cpu"
+    assert get_requested_device(RayEngine(gpus_per_host=1, device="cpu")) == "cpu"
 
 
 def test_outdated_cuda_driver_is_reported(monkeypatch):

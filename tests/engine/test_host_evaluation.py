@@ -12,7 +12,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.evaluation import Evaluator
-from fedsim.engine.experiment import build, host_evaluation
+from fedsim.engine.experiment import build_experiment, host_evaluation
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.plugins.errors import PluginError
@@ -68,17 +68,17 @@ def source(tmp_path: Path) -> dict[str, Any]:
 
 def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, list[int]]:
     """Return an experiment, its evaluation with each node posing as a host, and the hosts that each call reached."""
-    experiment, reached = build(read(source, {})), []
+    experiment, reached = build_experiment(read(source, {})), []
 
     class Grid(SerialGrid):
-        def one_node_per_host(self) -> list[int]:
+        def pick_one_node_per_host(self) -> list[int]:
             return [*range(hosts)]
 
         def call_nodes(self, method: str, arguments: Any) -> dict[int, Any]:
             reached.append(len(arguments))
             return super().call_nodes(method, arguments)
 
-    return experiment, HostEvaluation(experiment, Grid(experiment.host_plan(), experiment.data, 8)), reached
+    return experiment, HostEvaluation(experiment, Grid(experiment.build_host_plan(), experiment.data, 8)), reached
 
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
@@ -112,19 +112,19 @@ def test_an_error_in_the_model_names_its_line(source: dict[str, Any], tmp_path: 
 
 
 def test_only_heavy_evaluations_are_shared(source: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not on_hosts(source, 2)[1].is_used(hidden=False)
-    monkeypatch.setattr(host_evaluation, "HEAVY_FLOPS", 0)
-    assert not on_hosts(source, 1)[1].is_used(hidden=False)
-    assert on_hosts(source, 2)[1].is_used(hidden=True)
+    assert not on_hosts(source, 2)[1].should_use_hosts(can_overlap=False)
+    monkeypatch.setattr(host_evaluation, "MIN_FLOPS_TO_DISTRIBUTE", 0)
+    assert not on_hosts(source, 1)[1].should_use_hosts(can_overlap=False)
+    assert on_hosts(source, 2)[1].should_use_hosts(can_overlap=True)
     rare = on_hosts(source | {"evaluate": source["evaluate"] | {"every": 1000}}, 2)[1]
-    assert (rare.is_used(hidden=True), rare.is_used(hidden=False)) == (False, True)
+    assert (rare.should_use_hosts(can_overlap=True), rare.should_use_hosts(can_overlap=False)) == (False, True)
 
 
 def test_evaluation_on_two_hosts_equals_serial(
     source: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     serial = fedsim.run(source, out=tmp_path / "serial").summary
-    monkeypatch.setattr(host_evaluation, "HEAVY_FLOPS", 0)
+    monkeypatch.setattr(host_evaluation, "MIN_FLOPS_TO_DISTRIBUTE", 0)
     monkeypatch.setattr(Evaluator, "run", lambda *_: pytest.fail("the driver evaluated"))
     hosted = fedsim.run(source | {"engine": two_hosts | {"nodes": 8}}, out=tmp_path / "hosted").summary
     assert (hosted["final"], hosted["params_sha256"]) == (serial["final"], serial["params_sha256"])

@@ -13,15 +13,15 @@ import yaml
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.errors import InputsChangedError
-from fedsim.engine.experiment import build
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.run import execute_run, resume
 from fedsim.metrics import Notice
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
-from fedsim.scenario import from_dict, read_inputs, scenario_hash
+from fedsim.scenario import from_dict, hash_input_files, scenario_hash
 from fedsim.study.compare import compare
 from fedsim.study.sweep import sweep
 from fedsim.study.verify import verify
@@ -90,7 +90,7 @@ def test_resume_rejects_changed_data_file(folder: Path, more: list[str], capsys:
     run = fedsim.run("s.yaml", out="run")
     before = (run.folder / "summary.json").read_bytes()
     write_inputs(folder, 1)
-    now = read_inputs(from_dict(SMALL))[0].sha256
+    now = hash_input_files(from_dict(SMALL))[0].sha256
     assert main(["resume", "run", *more]) == 2
     error = capsys.readouterr().err
     assert error.startswith(f"run: data.path: {folder}/d.npz: sha256 was {digest(run)[:8]}, is {now[:8]}; ")
@@ -110,7 +110,7 @@ def execute_until_interrupted(file: str) -> None:
             raise KeyboardInterrupt
 
     with pytest.raises(Stopped, match="fedsim resume run "):
-        execute(fedsim.api.read(file, {}), out="run", at=at)
+        execute_run(fedsim.api.read(file, {}), out="run", on_phase=at)
 
 
 def test_changed_trace_that_became_invalid_is_reported_as_changed(folder: Path) -> None:
@@ -169,36 +169,36 @@ def test_compare_retrains_after_input_changes(folder: Path, file: str, capsys: p
     assert "finished before" not in output.out
     assert f": data.path: {folder}/d.npz: sha256 was" in output.err
     after = fedsim.compare(file, ["fedavg", "mifa"], seeds=2, out="many")
-    assert all(entry.outcome.recognised for entry in after.entries)
+    assert all(entry.outcome.was_reused for entry in after.entries)
     assert len({digest(entry.outcome) for entry in after.entries}) == 1
     assert {digest(entry.outcome) for entry in before.entries}.isdisjoint(
         digest(entry.outcome) for entry in after.entries
     )
     write_inputs(folder, 0)
-    assert all(entry.outcome.recognised for entry in fedsim.compare(file, ["fedavg"], seeds=2, out="many").entries)
+    assert all(entry.outcome.was_reused for entry in fedsim.compare(file, ["fedavg"], seeds=2, out="many").entries)
 
 
 @pytest.mark.slow
 def test_sweep_retrains_after_input_changes(folder: Path) -> None:
     swept = {**SMALL, "sweep": {"seed": [1, 2]}}
-    assert not sweep(swept, out="many").anew
+    assert not sweep(swept, out="many").rerun_reasons
     write_inputs(folder, 1)
     again = sweep(swept, out="many")
-    assert not any(point.outcome.recognised for point in again.points if point.outcome)
-    assert [line.split("sha256")[0] for line in again.anew] == [f"data.path: {folder}/d.npz: "]
-    assert all(point.outcome.recognised for point in sweep(swept, out="many").points if point.outcome)
+    assert not any(point.outcome.was_reused for point in again.points if point.outcome)
+    assert [line.split("sha256")[0] for line in again.rerun_reasons] == [f"data.path: {folder}/d.npz: "]
+    assert all(point.outcome.was_reused for point in sweep(swept, out="many").points if point.outcome)
 
 
 def test_default_study_folder_does_not_depend_on_input_content(folder: Path) -> None:
     first = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
     write_inputs(folder, 1)
     second = fedsim.compare("s.yaml", ["fedavg"], seeds=1)
-    assert (second.folder, len(second.anew)) == (first.folder, 1)
+    assert (second.folder, len(second.rerun_reasons)) == (first.folder, 1)
 
 
 def test_input_change_during_study_fails_later_runs(folder: Path) -> None:
     found = compare(
-        fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, tell=lambda entry: write_inputs(folder, 1)
+        fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, on_result=lambda entry: write_inputs(folder, 1)
     )
     assert [entry.outcome.exit_code for entry in found.entries] == [0, 2]
     assert "d.npz: sha256 was" in found.entries[1].outcome.error
@@ -207,10 +207,10 @@ def test_input_change_during_study_fails_later_runs(folder: Path) -> None:
 
 def test_a_file_that_changes_between_planning_and_reading_is_rejected(folder: Path) -> None:
     scenario = from_dict(SMALL)
-    planned = read_inputs(scenario)
+    planned = hash_input_files(scenario)
     write_inputs(folder, 1)
     with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 .*planned"):
-        build(scenario, None, planned)
+        build_experiment(scenario, None, planned)
 
 
 def test_a_file_that_changes_while_it_is_read_is_rejected(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -224,7 +224,7 @@ def test_a_file_that_changes_while_it_is_read_is_rejected(folder: Path, monkeypa
 
     monkeypatch.setattr(type(scenario.data), "load", slowly)
     with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 .*read"):
-        build(scenario)
+        build_experiment(scenario)
 
 
 def test_input_change_during_run_is_reported_but_has_no_effect(folder: Path) -> None:
@@ -235,7 +235,7 @@ def test_input_change_during_run_is_reported_but_has_no_effect(folder: Path) -> 
         if round == 2:
             write_inputs(folder, 1)
 
-    run = execute(fedsim.api.read("traced.yaml", {}), out="run", at=at, sinks=[sink])
+    run = execute_run(fedsim.api.read("traced.yaml", {}), out="run", on_phase=at, sinks=[sink])
     assert run.summary["params_sha256"] == undisturbed.summary["params_sha256"]
     assert run.summary["inputs"] == undisturbed.summary["inputs"]
     assert [notice.text.split(": sha256")[0] for notice in sink.notices] == [
@@ -245,14 +245,14 @@ def test_input_change_during_run_is_reported_but_has_no_effect(folder: Path) -> 
 
 
 def scheduled(folder: Path, change: Callable[[], None]) -> fedsim.Run:
-    write_schedule(folder / "s.npz", Full().process(World(0, 4)), 4)
+    write_schedule(folder / "s.npz", Full().process(EnvironmentInfo(0, 4)), 4)
 
     def at(phase: str, round: int) -> None:
         if (phase, round) == ("choose", 3):
             change()
 
     scenario = from_dict({**SMALL, "participation": {"kind": "schedule", "file": "s.npz"}})
-    return execute(scenario, out="run", at=at)
+    return execute_run(scenario, out="run", on_phase=at)
 
 
 def test_overwriting_schedule_file_stops_run(folder: Path) -> None:

@@ -52,7 +52,7 @@ class AllocationSink(Sink):
 
 @pytest.mark.slow
 def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path: Path) -> None:
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
 
     watch = AllocationSink()
     scenario = from_dict({**LARGE, "engine": two_hosts | {"hosts": 1}})
@@ -60,7 +60,7 @@ def test_driver_does_not_hold_stored_updates(two_hosts: dict[str, Any], tmp_path
     try:
         before = tracemalloc.get_traced_memory()[0]
         tracemalloc.reset_peak()
-        execute(scenario, out=tmp_path / "run", sinks=[watch])
+        execute_run(scenario, out=tmp_path / "run", sinks=[watch])
         settled = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.core import DiskError, LockedError, ScenarioError
 from fedsim.engine.run.folder import RunFolder
 from fedsim.scenario import load, scenario_hash
-from fedsim.system.portable import lock
+from fedsim.system.portable import lock_file
 
 SMALL: dict[str, Any] = {
     "name": "Small run",
@@ -168,11 +168,11 @@ def test_lock_released_during_acquisition_goes_to_next_owner(tmp_path: Path, mon
     def late(file: int) -> None:
         if before:
             before.pop().release()
-        lock(file)
+        lock_file(file)
 
-    monkeypatch.setattr("fedsim.engine.run.folder.lock", late)
+    monkeypatch.setattr("fedsim.engine.run.folder.lock_file", late)
     held = RunFolder(tmp_path)
-    held.check_held()
+    held.check_lock_held()
     with pytest.raises(LockedError, match=rf"\b{os.getpid()}\b") as caught:
         RunFolder(tmp_path)
     assert caught.value.exit_code == 10

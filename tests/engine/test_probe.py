@@ -15,7 +15,7 @@ from fedsim.core import Cohort, ScenarioError
 from fedsim.core.contracts import Sums, Vector
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.probe import list_default_strategies
-from fedsim.strategies import catalogue, shorthands
+from fedsim.strategies import get_catalog, shorthands
 from fedsim.strategies.fedavg import FedAvg
 
 SCENARIO: dict[str, Any] = {
@@ -157,9 +157,9 @@ def test_default_strategies_include_every_linear_rule() -> None:
     assert {"fedbuff", "ace"} <= shown.keys() - list_default_strategies({}).keys()
     # Left out are the variants of fedavg that change local training, and the nonlinear rules.
     short = {module.name for module in iter_modules(shorthands.__path__)}
-    others = {name for name, kind in catalogue().items() if name in short or not getattr(kind, "linear", False)}
+    others = {name for name, kind in get_catalog().items() if name in short or not getattr(kind, "linear", False)}
     assert {"scaffold", "feddyn", "fedexp", "mimic"} < others
-    assert set(catalogue()) - set(shown) == others
-    assert {name: type(shown[name]) for name in shown if name in catalogue()} == {
-        name: kind for name, kind in catalogue().items() if name not in others
+    assert set(get_catalog()) - set(shown) == others
+    assert {name: type(shown[name]) for name in shown if name in get_catalog()} == {
+        name: kind for name, kind in get_catalog().items() if name not in others
     }

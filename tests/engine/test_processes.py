@@ -11,11 +11,11 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run import auto_engine
 from fedsim.engine.run.auto_engine import choose_engine, estimate_training_seconds
 from fedsim.engine.run.run import resume
-from fedsim.scenario import Auto, Ray
+from fedsim.scenario import AutoEngine, RayEngine
 from fedsim.study.batch import PlannedRun
 
 SCENARIO: dict[str, Any] = {
@@ -48,7 +48,7 @@ def test_worker_processes_equal_serial_also_after_resume(name: str, tmp_path: Pa
 
 
 def choice(**changes: Any) -> tuple[str, str]:
-    experiment = build(read(SCENARIO | {"engine": {"kind": "auto"}} | changes, {}))
+    experiment = build_experiment(read(SCENARIO | {"engine": {"kind": "auto"}} | changes, {}))
     engine, why = choose_engine(experiment, experiment.scenario.engine)
     return engine.kind, why
 
@@ -77,10 +77,10 @@ def test_auto_respects_address_and_host_limit() -> None:
 @pytest.mark.parametrize("address", [None, "head:6379"])
 def test_gpus_per_host_selects_ray_for_runs_and_studies(address: str | None) -> None:
     scenario = read(SCENARIO | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
-    assert isinstance(scenario.engine, Auto)
-    wanted = Ray(nodes=2, gpus_per_host=0.5, address=address or "local")
+    assert isinstance(scenario.engine, AutoEngine)
+    wanted = RayEngine(nodes=2, gpus_per_host=0.5, address=address or "local")
     assert (
-        choose_engine(build(scenario), scenario.engine)[0]
+        choose_engine(build_experiment(scenario), scenario.engine)[0]
         == PlannedRun.from_scenario("one", scenario).scenario.engine
         == wanted
     )
@@ -102,7 +102,7 @@ def test_timeout_outside_main_thread_selects_processes() -> None:
 
 def test_predicted_work_grows_with_rounds_and_examples() -> None:
     short, long, wide = (
-        estimate_training_seconds(build(read(SCENARIO | changes, {})))
+        estimate_training_seconds(build_experiment(read(SCENARIO | changes, {})))
         for changes in ({}, {"rounds": 60}, {"client": {"local_steps": 4, "batch_size": 8}})
     )
     assert long == pytest.approx(10 * short)
@@ -110,7 +110,9 @@ def test_predicted_work_grows_with_rounds_and_examples() -> None:
 
 
 def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
-    lanes, alone = (estimate_training_seconds(build(read(SCENARIO, {"client.lane": lane}))) for lane in ("auto", 1))
+    lanes, alone = (
+        estimate_training_seconds(build_experiment(read(SCENARIO, {"client.lane": lane}))) for lane in ("auto", 1)
+    )
     assert alone > 2 * lanes
 
 

@@ -10,7 +10,7 @@ import pytest
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.study.profiling.flame import build_timeline_bars
-from fedsim.study.profiling.profile import MEANING, PHASES, Profile, profile_run
+from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES, Profile, profile_run
 
 SCENARIO: dict[str, Any] = {
     "name": "profiled",
@@ -34,7 +34,7 @@ def adds_up(found: Profile) -> None:
 
 def test_serial_profile_phases_add_up_to_round_time(tmp_path: Path) -> None:
     found = profile_run(read(SCENARIO, {}), tmp_path / "run")
-    assert found.actors == ["this process"]
+    assert found.process_names == ["this process"]
     assert [one.round for one in found.rounds] == [2, 3, 4, 5, 6]
     adds_up(found)
     assert found.compute_mean_seconds("this process", "train") > 0
@@ -44,7 +44,7 @@ def test_serial_profile_phases_add_up_to_round_time(tmp_path: Path) -> None:
 
 def test_the_driver_waits_while_the_hosts_work(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     found = profile_run(read(SCENARIO | {"engine": two_hosts}, {}), tmp_path / "run")
-    assert found.actors == ["driver", "host-0", "host-1"]
+    assert found.process_names == ["driver", "host-0", "host-1"]
     adds_up(found)
     assert found.compute_mean_seconds("driver", "train") == 0
     assert found.compute_mean_seconds("driver", "idle") > 0
@@ -72,7 +72,7 @@ def test_the_command_prints_a_table_with_the_meaning_of_each_phase(
     assert main(["profile", str(file), "--rounds", "4", "--out", str(tmp_path / "out")]) == 0
     printed = capsys.readouterr().out
     assert "this process" in printed
-    assert MEANING["train"] in printed
+    assert PHASE_DESCRIPTIONS["train"] in printed
     assert (tmp_path / "out" / "profile.png").read_bytes().startswith(b"\x89PNG")
     assert (tmp_path / "out" / "rounds.csv").is_file()
 

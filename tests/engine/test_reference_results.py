@@ -14,7 +14,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.clients import batches
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 
 TOY = """
 name: toy
@@ -105,12 +105,12 @@ def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
         "strategy": {"name": "fedavg", "weights": "examples"},
     }
     run = fedsim.run(scenario, out=tmp_path / "run")
-    experiment = build(read(scenario, {}))
+    experiment = build_experiment(read(scenario, {}))
     counts = experiment.data.num_examples
 
     model = torch.nn.Linear(64, 10)
     names = list(experiment.trainer.layout.names)
-    start = experiment.trainer.layout.views(experiment.trainer.create_initial_model())
+    start = experiment.trainer.layout.split_into_views(experiment.trainer.create_initial_model())
     model.load_state_dict({name.rsplit(".", 1)[1]: torch.tensor(start[name]) for name in names})
     for round in range(1, 5):
         cohort = experiment.process.cohort(round)
@@ -118,10 +118,10 @@ def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
         after = {name: torch.zeros_like(value, dtype=torch.float64) for name, value in before.items()}
         for client in cohort:
             who = np.array([client])
-            drawn = batches.draw(experiment.scenario.client, 5, round, who, counts[who])
+            drawn = batches.draw_batches(experiment.scenario.client, 5, round, who, counts[who])
             model.load_state_dict(before)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-            for step, size in enumerate(drawn.cuts.get_client_sizes(0)):
+            for step, size in enumerate(drawn.batch_sizes.get_client_sizes(0)):
                 batch = experiment.data.rows(who, drawn.positions[:, step, :size])
                 optimizer.zero_grad()
                 loss = cross_entropy(model(torch.tensor(batch.x[0]).flatten(1)), torch.tensor(batch.y[0]))

@@ -13,7 +13,7 @@ from flwr.app import ConfigRecord, Message
 from fedsim.api import read
 from fedsim.backends import arrays
 from fedsim.backends.grid import NodeGrid
-from fedsim.engine.experiment import Experiment, build
+from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.open_backend import open_grid
 from fedsim.server.strategy import RuleStrategy
 
@@ -35,8 +35,8 @@ class Server:
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self.grid = grid
-        self.strategy: RuleStrategy = experiment.strategy(experiment.environment())
-        self.strategy.begin(experiment.trainer.create_initial_model())
+        self.strategy: RuleStrategy = experiment.create_server_strategy(experiment.create_environment())
+        self.strategy.initialize_state(experiment.trainer.create_initial_model())
 
     @property
     def params(self) -> bytes:
@@ -45,13 +45,13 @@ class Server:
 
     def ask(self, round: int) -> list[Message]:
         assert self.strategy.state is not None
-        model = arrays.record(params=self.strategy.state.params)
+        model = arrays.build_array_record(params=self.strategy.state.params)
         return list(self.strategy.configure_train(round, model, ConfigRecord(), self.grid))
 
 
 @pytest.fixture
 def experiment() -> Experiment:
-    return build(read(SCENARIO, {}))
+    return build_experiment(read(SCENARIO, {}))
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def server(experiment: Experiment, tmp_path: Path) -> Iterator[Server]:
 
 
 def nodes(grid: NodeGrid, messages: list[Message]) -> list[int]:
-    return [grid.node_of(message) for message in messages]
+    return [grid.get_destination_node(message) for message in messages]
 
 
 def test_only_nodes_with_participants_get_a_message(server: Server) -> None:
@@ -103,7 +103,7 @@ def test_repeated_round_updates_state_once(experiment: Experiment, tmp_path: Pat
                 for _ in range(repetitions):
                     replies = list(grid.send_and_receive(server.ask(round)))
                 server.strategy.aggregate_train(round, replies)
-            ends.append((server.params, grid.audit(experiment.population.weights).tobytes()))
+            ends.append((server.params, grid.recompute_memory_sum(experiment.population.weights).tobytes()))
     assert ends[0] == ends[1]
 
 
@@ -111,6 +111,6 @@ def test_running_mean_matches_stored_updates(server: Server, experiment: Experim
     for round in range(1, 5):
         server.strategy.aggregate_train(round, server.grid.send_and_receive(server.ask(round)))
     assert server.strategy.state is not None
-    audited = server.grid.audit(experiment.population.weights)
+    audited = server.grid.recompute_memory_sum(experiment.population.weights)
     np.testing.assert_allclose(server.strategy.state.rule.mean, audited, atol=1e-12)
     assert np.linalg.norm(audited) > 0.01

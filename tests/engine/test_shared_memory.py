@@ -45,10 +45,10 @@ def test_reader_follows_grown_and_rewritten_segment(shared: SharedMemory) -> Non
     (small,) = shared.write([np.arange(4.0)])
     assert reader.read(small).tolist() == [0, 1, 2, 3]
     (large,) = shared.write([np.arange(100_000.0)])
-    assert large.edition != small.edition
+    assert large.segment_id != small.segment_id
     assert reader.read(large)[-1] == 99_999
     (again,) = shared.write([np.full(3, 8.0)])
-    assert again.edition == large.edition
+    assert again.segment_id == large.segment_id
     assert reader.read(again).tolist() == [8, 8, 8]
 
 
@@ -68,7 +68,7 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
     del reader
     assert len(os.listdir("/proc/self/fd")) == before
     with pytest.raises(OSError, match=r"No such file|Invalid|Bad"):
-        SharedMemoryReader().read(SharedArrayRef(posted.process, 10**6, 0, 8, 0, "<f8", (1,)))
+        SharedMemoryReader().read(SharedArrayRef(posted.pid, 10**6, 0, 8, 0, "<f8", (1,)))
 
 
 @pytest.mark.ray

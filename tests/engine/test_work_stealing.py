@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.hosted_grid import HostJob
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.work_stealing import MAX_STOLEN, balance_load
+from fedsim.backends.processes.work_stealing import MAX_STOLEN_CLIENTS, balance_load
 from fedsim.core import LinearSum, Task
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import Run
 from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, notices
@@ -51,7 +51,7 @@ def test_balancing_keeps_order_and_weights_and_never_adds_time(examples: list[in
     assert all((task.sums["sum"].fresh == task.clients + 0.5).all() for *_, task in pieces)
     taken = [(host, task) for host, node, task in pieces if task.clients[0] != node]
     assert all(len(task.clients) == 1 for _, task in taken)
-    assert max(np.bincount([host for host, _ in taken], minlength=1)) <= MAX_STOLEN
+    assert max(np.bincount([host for host, _ in taken], minlength=1)) <= MAX_STOLEN_CLIENTS
     before = np.bincount(ids % nodes % hosts, costs)
     after = np.bincount([host for host, *_ in pieces], [costs[task.clients].sum() for *_, task in pieces])
     assert after.max() <= before.max()
@@ -59,7 +59,7 @@ def test_balancing_keeps_order_and_weights_and_never_adds_time(examples: list[in
 
 def test_task_over_all_memories_is_not_split() -> None:
     ids = np.arange(6)
-    task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, everyone=ids)
+    task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, all_clients=ids)
     ((host, _, whole),) = balance_load({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
     assert (host, whole is task) == (0, True)
 
@@ -70,8 +70,8 @@ def test_task_over_all_memories_is_not_split() -> None:
     ids=["lanes", "memories", "codec"],
 )
 def test_batched_or_stateful_clients_are_not_moved(changes: dict[str, Any]) -> None:
-    assert build(read(SCENARIO, {})).separable
-    assert not build(read(SCENARIO | changes, {})).separable
+    assert build_experiment(read(SCENARIO, {})).can_train_on_any_host
+    assert not build_experiment(read(SCENARIO | changes, {})).can_train_on_any_host
 
 
 def failures(run: Run) -> list[tuple[int, int, str]]:
@@ -83,17 +83,17 @@ def run_on_two_hosts(
     folder: Path, scenario: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool
 ) -> tuple[Run, Any]:
     """Run on two hosts; return the run, and the clients of each host in each round."""
-    assignments, send_all = [], ProcessGrid.send_all
+    assignments, send_all = [], ProcessGrid.send_jobs
 
-    def noted(grid: ProcessGrid, jobs: list[NodeJob]) -> None:
+    def noted(grid: ProcessGrid, jobs: list[HostJob]) -> None:
         assignments.append(
-            [sorted(c for _, clients in job.iterate_task_clients() for c in clients.tolist()) for job in jobs]
+            [sorted(c for _, clients in job.list_tasks_with_clients() for c in clients.tolist()) for job in jobs]
         )
         if kill and len(assignments) == 1:
-            os.kill(grid.hosts.places[1].process, signal.SIGKILL)
+            os.kill(grid.hosts.processes[1].pid, signal.SIGKILL)
         send_all(grid, jobs)
 
-    monkeypatch.setattr(ProcessGrid, "send_all", noted)
+    monkeypatch.setattr(ProcessGrid, "send_jobs", noted)
     return fedsim.run(scenario, out=folder / "run", engine={"kind": "processes", "nodes": 2, "hosts": 2}), assignments
 
 

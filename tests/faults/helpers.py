@@ -92,7 +92,7 @@ def assert_resumes_as_undisturbed(folder: Path, strategy: str) -> None:
         build_scenario(strategy, rounds=ENDLESS), out=folder.parent / "serial" / "run", callbacks=is_last
     )
     with open_existing_run(folder, callbacks=Callbacks.from_argument(is_last)) as session:
-        resumed = Run.of(session, session.run())
+        resumed = Run.from_session(session, session.run())
     assert resumed.summary["rounds"] == last_round
     assert_as_undisturbed(resumed, serial)
 
@@ -130,6 +130,6 @@ def build_faulty_host_class(fault: str) -> type[Host]:
                 return lanes(params, clients, round, *rest, **named)
 
             trainer.train_lanes = faulty_train_lanes  # type: ignore[method-assign]
-            trainer.cutter = None  # Turn off streamed training, so that all lanes go through `lanes`.
+            trainer.lane_splitter = None  # Turn off streamed training, so that all lanes go through `lanes`.
 
     return FaultyHost

@@ -16,8 +16,8 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.engine.checkpoint.local import write
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.checkpoint.local import write_checkpoint
+from fedsim.engine.run.run import execute_run, resume
 from fedsim.study.verify import verify
 from fedsim.system.remote_folder import CheckpointURL
 from tests.engine.matrix import full_except
@@ -38,7 +38,7 @@ def run_until_crash(folder: Path, strategy: str = "fedstale", *, after: int = 8,
             raise Crash
 
     with pytest.raises(Crash):
-        execute(read(build_scenario(strategy, **changes), {}), out=folder, at=at)
+        execute_run(read(build_scenario(strategy, **changes), {}), out=folder, on_phase=at)
     (folder / "summary.json").unlink()
     return folder
 
@@ -189,7 +189,7 @@ def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path)
 
     def save(round: int, at: Callable[[str], None] = lambda step: None) -> None:
         about: dict[str, Any] = {"run": "a", "round": round, "scenario_hash": "b", "versions": {}, "found": {}}
-        write(place, {"n": round}, lambda folder: {}, **about, keep=2, at=at)
+        write_checkpoint(place, {"n": round}, lambda folder: {}, **about, keep=2, on_step=at)
 
     def cut(step: str) -> None:
         if step == "checkpoint.manifest":

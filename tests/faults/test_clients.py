@@ -20,7 +20,7 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import LaneSplitter
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientError, FedsimError, NonFiniteError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
 from fedsim.participation.faults import FAULTS
@@ -172,10 +172,10 @@ def test_fault_counts_match_injected_faults(rounds: int, tmp_path: Path) -> None
     table = run.rounds.pivot_table(index="round", columns="metric", values="value", aggfunc=list)
     assert table.drop(index=0).notna()["cohort_size"].all()
     wide = run.rounds.pivot(index="round", columns="metric", values="value").drop(index=0)
-    experiment = build(read(scenario, {}))
+    experiment = build_experiment(read(scenario, {}))
     for round, row in wide.iterrows():
         invited = experiment.process.cohort(int(round))
-        injected = experiment.scenario.faults.events(experiment.scenario.seed, int(round), invited)
+        injected = experiment.scenario.faults.draw_faults(experiment.scenario.seed, int(round), invited)
         crash, loss, nan = (int(injected[kind].sum()) for kind in FAULTS)
         assert row["num_invited"] == len(invited)
         assert row["num_crashed"] == crash + nan

@@ -16,8 +16,8 @@ from benchmarks.damage import SCENARIO, damaged
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.engine.run.checksums import find_damage
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.checksums import find_damaged_files
+from fedsim.engine.run.run import execute_run
 from fedsim.store.database import Store
 
 pytestmark = pytest.mark.faults
@@ -56,7 +56,7 @@ def test_random_damage_is_always_detected(whole: Path, tmp_path: Path) -> None:
     silent = []
     for number in range(60):
         copy, kind, file = damaged(whole, tmp_path / str(number), source)
-        silent += [] if find_damage(copy) else [(kind, file)]
+        silent += [] if find_damaged_files(copy) else [(kind, file)]
     assert silent == []
 
 
@@ -117,7 +117,7 @@ def test_invalid_manifest_falls_back_to_previous_checkpoint(folder: Path, value:
 @pytest.mark.parametrize("path", ["a\0b", "x" * 300])
 def test_invalid_checkpoint_path_is_rejected(tmp_path: Path, path: str) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: "):
-        execute(read({**SCENARIO, "checkpoint": {"every": 2, "path": path}}, {}), out=tmp_path / "run")
+        execute_run(read({**SCENARIO, "checkpoint": {"every": 2, "path": path}}, {}), out=tmp_path / "run")
 
 
 def test_resume_refills_deleted_database(whole: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -141,7 +141,7 @@ def test_database_deleted_during_run_is_refilled(tmp_path: Path, names: str) -> 
         for path in tmp_path.glob(names):
             path.unlink()
 
-    run = execute(read(SCENARIO, {}), out=folder, at=damage_after_round_2(folder, damage))
+    run = execute_run(read(SCENARIO, {}), out=folder, on_phase=damage_after_round_2(folder, damage))
     with Store(run.store, create=False) as store:
         assert {row[1] for row in store.values([run.id], ["cohort_size"])} == {1, 2, 3, 4}
         assert [(row.status, row.round) for row in store.runs()] == [("completed", 4)]
@@ -149,8 +149,10 @@ def test_database_deleted_during_run_is_refilled(tmp_path: Path, names: str) -> 
 
 def test_rounds_csv_deleted_during_run_is_rewritten(tmp_path: Path, whole: Path) -> None:
     folder = tmp_path / "run"
-    run = execute(
-        read(SCENARIO, {}), out=folder, at=damage_after_round_2(folder, lambda _: (folder / "rounds.csv").unlink())
+    run = execute_run(
+        read(SCENARIO, {}),
+        out=folder,
+        on_phase=damage_after_round_2(folder, lambda _: (folder / "rounds.csv").unlink()),
     )
     assert [line.split(",")[0] for line in (folder / "rounds.csv").read_text().splitlines()[1:]] == list("1234")
     with Store(run.store, create=False) as store:
@@ -163,7 +165,9 @@ def test_rounds_csv_deleted_during_run_is_rewritten(tmp_path: Path, whole: Path)
 def test_deleting_lock_or_folder_stops_run(tmp_path: Path, damage: Damage, error: type[Exception]) -> None:
     folder = tmp_path / "run"
     with pytest.raises(error, match="was removed"):
-        execute(read({**SCENARIO, "checkpoint": None}, {}), out=folder, at=damage_after_round_2(folder, damage))
+        execute_run(
+            read({**SCENARIO, "checkpoint": None}, {}), out=folder, on_phase=damage_after_round_2(folder, damage)
+        )
 
 
 def test_resume_warns_about_altered_rounds_csv(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,7 +16,7 @@ import pytest
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.run.run import execute_run, resume
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
 
 pytestmark = pytest.mark.faults
@@ -43,7 +43,7 @@ def test_full_disk_exits_with_code_8_and_run_resumes(point: str, disk: Path) -> 
             subprocess.run(["dd", "if=/dev/zero", f"of={filler}", "bs=4k"], check=False, capture_output=True)
 
     with pytest.raises(DiskError) as full:
-        execute(read(build_scenario("fedstale"), {}), out=disk / "run", at=fill)
+        execute_run(read(build_scenario("fedstale"), {}), out=disk / "run", on_phase=fill)
     assert full.value.exit_code == 8
     assert re.search(r"No space left on device.*\d+ bytes", str(full.value))
     assert not list(disk.rglob("*.tmp"))

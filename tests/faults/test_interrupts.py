@@ -13,8 +13,8 @@ from fedsim.api import read
 from fedsim.backends.grid import HostLostError
 from fedsim.backends.serial import SerialGrid
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.run.run import execute, resume
-from fedsim.strategies.stock import Stock
+from fedsim.engine.run.run import execute_run, resume
+from fedsim.strategies.stock import StockFlowerStrategy
 from fedsim.system.signals import Stopped, StopSignals
 
 pytestmark = pytest.mark.faults
@@ -49,8 +49,8 @@ def test_resume_after_interrupt_gives_identical_results(strategy: str, phase: st
             signal.raise_signal(signal.SIGINT)
 
     with pytest.raises(Stopped):
-        execute(scenario, out=tmp_path / "cut", at=at)
-    straight, resumed = execute(scenario, out=tmp_path / "straight"), resume(tmp_path / "cut")
+        execute_run(scenario, out=tmp_path / "cut", on_phase=at)
+    straight, resumed = execute_run(scenario, out=tmp_path / "straight"), resume(tmp_path / "cut")
     for key in ("status", "reason", "params_sha256", "final", "probe"):
         assert resumed.summary[key] == straight.summary[key], key
 
@@ -63,11 +63,11 @@ def test_checkpoint_without_flower_strategy_state_is_ignored(tmp_path: Path, mon
             signal.raise_signal(signal.SIGINT)
 
     with monkeypatch.context() as earlier:
-        earlier.setattr(Stock, "resumable", True)  # Earlier releases wrote such checkpoints.
+        earlier.setattr(StockFlowerStrategy, "resumable", True)  # Earlier releases wrote such checkpoints.
         with pytest.raises(Stopped):
-            execute(scenario, out=tmp_path / "cut", at=at)
+            execute_run(scenario, out=tmp_path / "cut", on_phase=at)
     assert list((tmp_path / "cut").glob("checkpoints/*"))
-    straight, resumed = execute(scenario, out=tmp_path / "straight"), resume(tmp_path / "cut")
+    straight, resumed = execute_run(scenario, out=tmp_path / "straight"), resume(tmp_path / "cut")
     assert resumed.summary["params_sha256"] == straight.summary["params_sha256"]
 
 
@@ -81,7 +81,7 @@ def test_host_lost_after_last_round_still_gives_final_models(tmp_path: Path, mon
         return each(grid, method, arguments)
 
     monkeypatch.setattr(SerialGrid, "call_nodes", lost_once)
-    straight, run = (execute(scenario, out=tmp_path / name) for name in ("straight", "run"))
+    straight, run = (execute_run(scenario, out=tmp_path / name) for name in ("straight", "run"))
     assert asked.count("export") == 3
     assert run.summary["params_sha256"] == straight.summary["params_sha256"]
 

@@ -71,7 +71,7 @@ def raising(error: BaseException, round: int) -> Callable[[str, int], None]:
 def test_failed_resume_restores_previous_result(folder: Path, error: BaseException, round: int) -> None:
     before = files(folder), stored(folder)
     with pytest.raises((Stopped, ValueError, Killed)):
-        resume(folder, rounds=12, at=raising(error, round))
+        resume(folder, rounds=12, on_phase=raising(error, round))
     assert (files(folder), stored(folder)) == before
     summary = json.loads((folder / "summary.json").read_text())
     assert (summary["status"], summary["rounds"]) == ("completed", 6)
@@ -80,13 +80,13 @@ def test_failed_resume_restores_previous_result(folder: Path, error: BaseExcepti
 
 def test_interrupt_message_repeats_requested_rounds(folder: Path) -> None:
     with pytest.raises(Stopped, match=r"completed after 6 rounds.* --rounds 12 "):
-        resume(folder, rounds=12, at=raising(KeyboardInterrupt(), 2))
+        resume(folder, rounds=12, on_phase=raising(KeyboardInterrupt(), 2))
 
 
 def test_interrupted_extension_can_be_completed(folder: Path, tmp_path: Path) -> None:
     straight = fedsim.run(SCENARIO, rounds=12, out=tmp_path / "straight" / "run")
     with pytest.raises(Stopped):
-        resume(folder, rounds=12, at=raising(KeyboardInterrupt(), 3))
+        resume(folder, rounds=12, on_phase=raising(KeyboardInterrupt(), 3))
     assert resume(folder, rounds=12).summary["params_sha256"] == straight.summary["params_sha256"]
     assert stored(folder)[4:] == stored(straight.folder)[4:]
     assert not (folder / ".earlier").exists()
@@ -101,10 +101,10 @@ def test_backup_of_killed_resume_is_restored_by_next_resume(folder: Path, tmp_pa
             raise Killed
 
     with pytest.raises(Killed):
-        resume(folder, rounds=12, at=at)
+        resume(folder, rounds=12, on_phase=at)
     assert len((copy / "rounds.csv").read_text().splitlines()) == 3
     with pytest.raises(Stopped):
-        resume(copy, at=raising(KeyboardInterrupt(), 2))
+        resume(copy, on_phase=raising(KeyboardInterrupt(), 2))
     assert files(copy) == before
 
 

@@ -24,7 +24,7 @@ from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from fedsim.metrics.peak_rss import list_process_tree
 from fedsim.system.portable import read_command_line
 from tests.engine.matrix import full_except
@@ -56,7 +56,7 @@ class Killer:
         ready = ProcessHosts._await_ready
 
         def noted(hosts: ProcessHosts, host: int) -> str:
-            self.places |= {host: hosts.places[host].process, -1: hosts._fork_server._process.pid}
+            self.places |= {host: hosts.processes[host].pid, -1: hosts._fork_server._process.pid}
             return ready(hosts, host)
 
         monkeypatch.setattr(ProcessHosts, "_await_ready", noted)
@@ -84,7 +84,7 @@ def gone(process: int) -> bool:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
+    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
     plan = {
         ("collect", 3): ([1], signal.SIGKILL),
         ("send", 6): ([0, 1], signal.SIGKILL),
@@ -93,7 +93,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
         ("collect", 10): ([0], signal.SIGSTOP),
     }
     killer = Killer(monkeypatch, plan)
-    run = execute(read(build_scenario(strategy, engine=TWO), {}), out=tmp_path / "run", at=killer.at)
+    run = execute_run(read(build_scenario(strategy, engine=TWO), {}), out=tmp_path / "run", on_phase=killer.at)
     assert not killer.plan
     assert_as_undisturbed(run, undisturbed(strategy))
     kinds = [notice["kind"] for notice in notices(run)]
@@ -113,7 +113,9 @@ def test_hosts_start_and_are_replaced_without_fork(tmp_path: Path, monkeypatch: 
             commands.append(read_command_line(killer.places[0]))
         killer.at(point, round)
 
-    run = execute(read(build_scenario("fedstale", engine=TWO | {"hosts": 1}), {}), out=tmp_path / "a" / "run", at=at)
+    run = execute_run(
+        read(build_scenario("fedstale", engine=TWO | {"hosts": 1}), {}), out=tmp_path / "a" / "run", on_phase=at
+    )
     assert ["server._run_worker(" in command for command in commands] == [True]
     assert_as_undisturbed(run, undisturbed("fedstale"))
     assert "host-lost" in [notice["kind"] for notice in notices(run)]
@@ -132,7 +134,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
 
     def unread(hosts: ProcessHosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         if not copy and not killed:  # the answer to a round's messages
-            killed.append(hosts.places[host].process)
+            killed.append(hosts.processes[host].pid)
             os.kill(killed[0], signal.SIGKILL)
             hosts.reader.unmap_segment(killed[0])
             while Path(f"/proc/{killed[0]}/fd/0").exists():
@@ -141,7 +143,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
 
     monkeypatch.setattr(ProcessHosts, "_unpack_answer", unread)
     alone = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "alone")
-    run = execute(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
+    run = execute_run(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed
     assert_as_undisturbed(run, alone)
     assert any("before its reply" in notice["text"] for notice in notices(run) if notice["host"])
@@ -168,10 +170,10 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(ProcessGrid, "worker_type", build_faulty_worker_class(fault))
-    monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
+    monkeypatch.setattr(hosted_grid, "TIMEOUT_MARGIN_S", 3.0)
     client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
     scenario = build_scheduled_scenario(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
-    run = execute(read(scenario, {}), out=tmp_path / "run")
+    run = execute_run(read(scenario, {}), out=tmp_path / "run")
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
     (reported,) = [notice for notice in notices(run) if notice["client"] is not None]
     assert (reported["round"], reported["client"], reported["kind"]) == (ROUND, BAD, kind)
@@ -185,7 +187,7 @@ def test_client_that_kills_its_host_exits_with_code_3_by_default(
     monkeypatch.setattr(ProcessGrid, "worker_type", build_faulty_worker_class("kills"))
     scenario = build_scheduled_scenario("fedavg", COHORTS, engine={"kind": "processes", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
-        execute(read(scenario, {}), out=tmp_path / "run")
+        execute_run(read(scenario, {}), out=tmp_path / "run")
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")
     assert "host-0 (" in str(stopped.value)
     assert "SIGKILL" in str(stopped.value)
@@ -197,7 +199,7 @@ def test_out_of_memory_kill_is_reported_with_remedies(tmp_path: Path, monkeypatc
     kills = iter(range(1000))
     monkeypatch.setattr(process_hosts, "count_oom_kills", lambda: next(kills))  # the system counts one more each time
     killer = Killer(monkeypatch, {("collect", 3): ([1], signal.SIGKILL)})
-    run = execute(read(build_scenario("fedstale", engine=TWO), {}), out=tmp_path / "run", at=killer.at)
+    run = execute_run(read(build_scenario("fedstale", engine=TWO), {}), out=tmp_path / "run", on_phase=killer.at)
     assert_as_undisturbed(run, undisturbed("fedstale"))
     (reported,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]
     assert reported["host"] == "host-1"
@@ -217,7 +219,7 @@ def test_host_that_cannot_start_for_lack_of_memory_exits_with_code_4(
 
     monkeypatch.setattr(ProcessGrid, "worker_type", DiesAtOnce)
     with pytest.raises(CapacityError, match=r"host-0 .*memory") as caught:
-        execute(read(build_scenario("fedavg", engine=TWO), {}), out=tmp_path / "run")
+        execute_run(read(build_scenario("fedavg", engine=TWO), {}), out=tmp_path / "run")
     assert caught.value.exit_code == 4
 
 

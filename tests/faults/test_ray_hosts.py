@@ -15,14 +15,14 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.backends import hosted_grid
-from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.hosted_grid import HostJob
 from fedsim.backends.ray import grid as ray_grid
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray.grid import RayGrid
 from fedsim.backends.ray.hosts import RayHosts
 from fedsim.backends.ray.session import RaySession, open_ray_session
 from fedsim.core import CapacityError, ClientError
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from fedsim.store.database import Store
 from tests.faults.helpers import (
     BAD,
@@ -65,7 +65,7 @@ class Killer:
 
         def noted(hosts: RayHosts, host: int) -> str:
             training = ready(hosts, host)
-            self.places[host] = hosts._places[host][0]
+            self.places[host] = hosts._pid_and_node_id[host][0]
             return training
 
         monkeypatch.setattr(RayHosts, "_await_ready", noted)
@@ -87,10 +87,10 @@ class Killer:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, plan: Any, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
+    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 5.0)
     killer = Killer(monkeypatch, plan)
     scenario = build_scenario(strategy, engine={"kind": "ray", "hosts": 2})
-    run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray, at=killer.at)
+    run = execute_run(read(scenario, {}), out=tmp_path / "run", ray=ray, on_phase=killer.at)
     assert not killer.plan
     assert_as_undisturbed(run, undisturbed(strategy))
     kinds = [notice["kind"] for notice in notices(run)]
@@ -107,11 +107,11 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    whole = RayGrid.whole
+    whole = RayGrid.unpack_host_reply
 
-    def unread(grid: RayGrid, job: NodeJob, answer: Any) -> Any:
+    def unread(grid: RayGrid, job: HostJob, answer: Any) -> Any:
         if job.round == ROUND and not killed:
-            process, _ = grid.hosts._places[job.host]
+            process, _ = grid.hosts._pid_and_node_id[job.host]
             killed.append(process)
             os.kill(process, signal.SIGKILL)
             grid.hosts.reader.unmap_segment(process)
@@ -119,9 +119,9 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
                 time.sleep(0.01)
         return whole(grid, job, answer)
 
-    monkeypatch.setattr(RayGrid, "whole", unread)
+    monkeypatch.setattr(RayGrid, "unpack_host_reply", unread)
     undisturbed = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "undisturbed")
-    run = execute(
+    run = execute_run(
         read(build_scenario(strategy, **model, engine={"kind": "ray", "hosts": 2}), {}),
         out=tmp_path / "a" / "run",
         ray=ray,
@@ -152,11 +152,11 @@ def test_client_that_kills_or_blocks_its_host_is_dropped(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(build_scheduled_scenario(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(RayGrid, "actor_type", build_faulty_actor_class(fault))
-    monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
+    monkeypatch.setattr(hosted_grid, "TIMEOUT_MARGIN_S", 3.0)
     engine = {"kind": "ray", "hosts": 2}
     client |= {"timeout_s": 1.0} if fault == "is stuck" else {}
     scenario = build_scheduled_scenario(strategy, cohorts, engine=engine, client=client, on_client_error="drop")
-    run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
+    run = execute_run(read(scenario, {}), out=tmp_path / "run", ray=ray)
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
     (reported,) = [notice for notice in notices(run) if notice["client"] is not None]
     assert (reported["round"], reported["client"], reported["kind"]) == (ROUND, BAD, kind)
@@ -170,7 +170,7 @@ def test_client_that_kills_its_host_exits_with_code_3_by_default(
     monkeypatch.setattr(RayGrid, "actor_type", build_faulty_actor_class("kills"))
     scenario = build_scheduled_scenario("fedavg", COHORTS, engine={"kind": "ray", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
-        execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
+        execute_run(read(scenario, {}), out=tmp_path / "run", ray=ray)
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")
     assert "host-0 (" in str(stopped.value)
     assert stopped.value.exit_code == 3
@@ -182,7 +182,7 @@ def test_too_many_hosts_exit_with_code_4(ray: RaySession, tmp_path: Path) -> Non
     reported: list[str] = []
     scenario = read(build_scenario("fedavg", engine=engine), {})
     with pytest.raises(CapacityError) as caught:
-        execute(scenario, out=tmp_path / "run", ray=ray)
+        execute_run(scenario, out=tmp_path / "run", ray=ray)
     assert caught.value.exit_code == 4
     assert "engine.capacity_timeout_s" in str(caught.value)
     assert "`engine.hosts`" in str(caught.value)
@@ -200,11 +200,11 @@ def test_out_of_memory_kill_is_reported_with_remedies(
     monkeypatch.setattr(ray_hosts, "count_oom_kills", lambda: next(kills))  # the system counts one more each time
     plan = {("collect", 3): ([1], signal.SIGKILL)}
     killer = Killer(monkeypatch, plan)
-    run = execute(
+    run = execute_run(
         read(build_scenario("fedstale", engine={"kind": "ray", "hosts": 2}), {}),
         out=tmp_path / "run",
         ray=ray,
-        at=killer.at,
+        on_phase=killer.at,
     )
     assert_as_undisturbed(run, undisturbed("fedstale"))
     (reported,) = [notice for notice in notices(run) if notice["kind"] == "out-of-memory"]

@@ -11,7 +11,7 @@ import ray as rays
 from fedsim.api import read
 from fedsim.backends.ray.hosts import RayHosts
 from fedsim.backends.ray.session import open_ray_session
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from tests.faults.helpers import build_scenario
 
 pytestmark = [
@@ -47,7 +47,7 @@ def test_memory_does_not_grow_with_rounds(strategy: str, tmp_path: Path, monkeyp
 
     def noted(hosts: RayHosts, host: int) -> str:
         training = ready(hosts, host)
-        places[host] = hosts._places[host][0]
+        places[host] = hosts._pid_and_node_id[host][0]
         return training
 
     monkeypatch.setattr(RayHosts, "_await_ready", noted)
@@ -70,7 +70,7 @@ def test_memory_does_not_grow_with_rounds(strategy: str, tmp_path: Path, monkeyp
         engine={"kind": "ray", "hosts": 2},
     )
     with open_ray_session("local", 2) as ray:
-        run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray, at=at)
+        run = execute_run(read(scenario, {}), out=tmp_path / "run", ray=ray, on_phase=at)
     assert run.summary["rounds"] == 500
     for name, values in samples.items():
         assert len(values) == 30

@@ -20,12 +20,12 @@ import pytest
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.backends.processes.hosts import ProcessHosts
-from fedsim.engine.checkpoint.local import FOLDER, list_checkpoints
+from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER, list_checkpoints
 from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.engine.run import session
-from fedsim.engine.run.run import execute, open_new_run, resume
+from fedsim.engine.run.run import execute_run, open_new_run, resume
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
@@ -97,7 +97,9 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
         try:
             drive(generators)
         except Stopped:
-            ends = [(read_summary(one).get("status"), bool(list_checkpoints(one / FOLDER))) for one in folders]
+            ends = [
+                (read_summary(one).get("status"), bool(list_checkpoints(one / CHECKPOINT_FOLDER))) for one in folders
+            ]
             assert ends == [("interrupted", True)] * runs, injector.place
         else:
             break
@@ -117,7 +119,7 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
 def test_signal_after_last_round_lets_run_complete(
     engine: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    straight, real = execute(from_dict(SCENARIO), out=tmp_path / "straight"), getattr(owner, name)
+    straight, real = execute_run(from_dict(SCENARIO), out=tmp_path / "straight"), getattr(owner, name)
 
     def signalled(*given: Any) -> Any:
         signal.raise_signal(signal.SIGINT)
@@ -125,7 +127,7 @@ def test_signal_after_last_round_lets_run_complete(
 
     monkeypatch.setattr(owner, name, signalled)
     with pytest.raises(KeyboardInterrupt) as raised:
-        execute(from_dict(SCENARIO, [f"engine.kind={engine}"]), out=tmp_path / "cut")
+        execute_run(from_dict(SCENARIO, [f"engine.kind={engine}"]), out=tmp_path / "cut")
     left = read_summary(tmp_path / "cut")
     for key in ("status", "reason", "rounds", "params_sha256", "final"):
         assert left.get(key) == straight.summary[key], key
@@ -133,9 +135,9 @@ def test_signal_after_last_round_lets_run_complete(
 
 
 def test_signal_before_first_round_marks_run_interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ServerLoop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ServerLoop, "create_initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
     with pytest.raises(Stopped, match="before the first round"):
-        execute(from_dict(SCENARIO), out=tmp_path / "cut")
+        execute_run(from_dict(SCENARIO), out=tmp_path / "cut")
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
 
 
@@ -173,7 +175,7 @@ def test_signal_during_host_replacement_saves_no_empty_state(
     strategy: str, phase: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
-    straight, killed = execute(from_dict(settings), out=tmp_path / "straight"), list[int]()
+    straight, killed = execute_run(from_dict(settings), out=tmp_path / "straight"), list[int]()
 
     def at(*reached: Any) -> None:
         if reached == (phase, 4):  # Round 3 has no checkpoint, so the signal would write a new one.
@@ -195,8 +197,8 @@ def test_signal_while_reading_reply_saves_last_round(tmp_path: Path, monkeypatch
     # a message is read in two parts, its length first
     monkeypatch.setattr(Connection, "_recv", signalling(vars(Connection)["_recv"], lambda: 3 in rounds))
     with pytest.raises(Stopped):
-        execute(scenario, out=tmp_path / "cut", at=lambda _, round: rounds.append(round))
-    assert [place.name for place in list_checkpoints(tmp_path / "cut" / FOLDER)] == ["round-00000002"]
+        execute_run(scenario, out=tmp_path / "cut", on_phase=lambda _, round: rounds.append(round))
+    assert [place.name for place in list_checkpoints(tmp_path / "cut" / CHECKPOINT_FOLDER)] == ["round-00000002"]
 
 
 def test_signal_inside_finalizer_stops_run(tmp_path: Path) -> None:
@@ -206,7 +208,7 @@ def test_signal_inside_finalizer_stops_run(tmp_path: Path) -> None:
 
     hook = sys.unraisablehook
     with pytest.raises(Stopped, match="after round 2 of 5"):
-        execute(from_dict(SCENARIO), out=tmp_path / "cut", at=at)
+        execute_run(from_dict(SCENARIO), out=tmp_path / "cut", on_phase=at)
     assert sys.unraisablehook is hook
 
 

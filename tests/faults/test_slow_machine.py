@@ -14,7 +14,7 @@ from fedsim.backends import heartbeat, hosted_grid
 from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.worker import Worker
 from fedsim.backends.ray.session import open_ray_session
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute_run
 from tests.faults.helpers import build_scenario
 
 # Ray's two agents are Python programs. This start-up hook keeps them from ever getting ready.
@@ -29,7 +29,7 @@ if any(word.endswith(("dashboard/agent.py", "agent/main.py")) for word in sys.or
 def test_a_pause_of_the_driver_does_not_count_as_silence_of_a_host(monkeypatch):
     clock = iter([0.0, 1.0, 2.0, 3600.0, 3601.0, 3602.0])
     monkeypatch.setattr(heartbeat, "time", SimpleNamespace(monotonic=clock.__next__))
-    timer = heartbeat.SilenceTimer()
+    timer = heartbeat.HeartbeatTimer()
     silences = [timer.record_check(heartbeat=found) for found in (False, False, False, True, False)]
     assert silences == [1.0, 2.0, 2.0 + heartbeat.HEARTBEAT_S, 0.0, 1.0]
 
@@ -43,13 +43,13 @@ def test_a_host_that_sends_no_heartbeat_while_it_starts_is_not_frozen(tmp_path, 
             super().__init__(*arguments)
 
     def restore_limit(point, round):
-        monkeypatch.setattr(hosted_grid, "HUNG_S", usual_s)
+        monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", usual_s)
 
-    usual_s = hosted_grid.HUNG_S
-    monkeypatch.setattr(hosted_grid, "HUNG_S", 0.5)
+    usual_s = hosted_grid.HEARTBEAT_TIMEOUT_S
+    monkeypatch.setattr(hosted_grid, "HEARTBEAT_TIMEOUT_S", 0.5)
     monkeypatch.setattr(ProcessGrid, "worker_type", SlowToStart)
     scenario = build_scenario("fedavg", rounds=1, engine={"kind": "processes", "hosts": 1})
-    assert execute(read(scenario, {}), out=tmp_path / "run", at=restore_limit).status == "completed"
+    assert execute_run(read(scenario, {}), out=tmp_path / "run", on_phase=restore_limit).status == "completed"
 
 
 @pytest.mark.ray

@@ -9,7 +9,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.run.run import execute_run, resume
 from tests.faults.helpers import assert_as_undisturbed, build_scenario
 
 pytestmark = pytest.mark.faults
@@ -55,7 +55,7 @@ def test_stop_condition_triggers_in_same_round_after_resume(condition: str, stra
 
     folder = tmp_path / "cut" / "run"
     with pytest.raises(Crash):
-        execute(read(scenario, {}), out=folder, at=at)
+        execute_run(read(scenario, {}), out=folder, on_phase=at)
     (folder / "summary.json").unlink()
     assert_as_undisturbed(resume(folder), straight)
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
@@ -74,7 +74,7 @@ def test_final_evaluation_of_shorter_run_does_not_count_toward_patience(tmp_path
             raise Crash
 
     with pytest.raises(Crash):
-        resume(short.folder, rounds=9, at=at)
+        resume(short.folder, rounds=9, on_phase=at)
     assert_as_undisturbed(resume(short.folder), straight)
 
 

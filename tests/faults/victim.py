@@ -18,8 +18,8 @@ from typing import Any
 
 from fedsim.api import read
 from fedsim.core import FedsimError
-from fedsim.engine.experiment import build
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.run import execute_run, resume
 
 
 def killer(point: str, round: int) -> Callable[[str, int], None]:
@@ -40,9 +40,9 @@ def attempt(scenario: dict[str, Any], folder: Path, kill: tuple[str, int] | None
         at = killer(*kill) if kill else lambda point, round: None
         try:
             if (folder / ".run.json").exists():
-                resume(folder, at=at)
+                resume(folder, on_phase=at)
             else:
-                execute(read(scenario, {}), out=folder, at=at)
+                execute_run(read(scenario, {}), out=folder, on_phase=at)
             code = 0
         except FedsimError as error:
             sys.stderr.write(f"{error}\n")
@@ -56,7 +56,7 @@ def main() -> None:
     """Run the jobs from standard input, one per line."""
     for line in sys.stdin:
         job = json.loads(line)
-        build(read(job["scenario"], {}))  # The children inherit the modules that this imports.
+        build_experiment(read(job["scenario"], {}))  # The children inherit the modules that this imports.
         gc.freeze()  # Otherwise a garbage collection in a child would copy all memory pages.
         folder = Path(job["folder"])
         ends = [attempt(job["scenario"], folder, tuple(kill)) for kill in job["kills"]]

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.graphs.edge_list import read_edges
-from fedsim.graphs.topology import Edges
+from fedsim.graphs.topology import EdgeList
 
 
 def write(folder: Path, text: str) -> Path:
@@ -57,7 +57,7 @@ def test_invalid_line_is_rejected_with_line_number(tmp_path: Path, line: str, pa
 
 def test_validation_reports_all_invalid_lines(tmp_path: Path) -> None:
     write(tmp_path, "0 1\nx y\n1 2 3\n")
-    found = list(Edges(path="graph.txt").problems_in(World(0, 3, folder=str(tmp_path))))
+    found = list(EdgeList(path="graph.txt").find_problems_in(EnvironmentInfo(0, 3, folder=str(tmp_path))))
     assert [(key, message.split(": ")[0]) for key, message in found] == [
         ("path", f"{tmp_path}/graph.txt:2:1"),
         ("path", f"{tmp_path}/graph.txt:3:1"),

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.clients.gossip.merge import MergeInputs, MergeStatistics, TensorSlices, compute_moments, merge
+from fedsim.clients.gossip.merge import MergeInputs, MergeStatistics, TensorSlices, compute_moments, merge_models
 from fedsim.core import Layout
 
 Array = npt.NDArray[np.float32]
@@ -38,14 +38,14 @@ def merged(
         list(given), found.means, found.variances, shares, shares if targets is None else np.asarray(targets)
     )
     out = np.empty((1, given.shape[1]), np.float32)
-    return out[0], merge([row], out, parts, correct=correct)
+    return out[0], merge_models([row], out, parts, correct=correct)
 
 
 def test_equal_weights_match_hand_calculation() -> None:
     out, statistics = merged([[1, 2, 3, 4], [4, 1, 2, 3]])
     np.testing.assert_allclose(out, [2.5, 0.9188611699, 2.5, 4.0811388301], rtol=1e-7)
-    assert statistics.before[0, 0] == 0.5
-    assert statistics.after[0, 0] == 1.25
+    assert statistics.variance_before[0, 0] == 0.5
+    assert statistics.variance_after[0, 0] == 1.25
     assert statistics.factors[0, 0] == pytest.approx(np.sqrt(2.5), rel=1e-15)
 
 
@@ -59,7 +59,7 @@ def test_without_correction_factor_is_reported_but_not_applied() -> None:
     out, statistics = merged([[1, 2, 3, 4], [4, 1, 2, 3]], correct=False)
     assert out.tolist() == [2.5, 1.5, 2.5, 3.5]
     assert statistics.factors[0, 0] == pytest.approx(np.sqrt(2.5))
-    assert statistics.after[0, 0] == 0.5
+    assert statistics.variance_after[0, 0] == 0.5
 
 
 def test_tensors_are_corrected_one_by_one_and_biases_are_averaged_plainly() -> None:
@@ -67,12 +67,12 @@ def test_tensors_are_corrected_one_by_one_and_biases_are_averaged_plainly() -> N
     models = rng.normal(size=(3, LAYOUT.size)).astype(np.float32)
     out, _ = merged(models, tensors=WEIGHTS)
     average = models.astype(np.float64).mean(axis=0)
-    for name, part in LAYOUT.views(out).items():
-        plain = LAYOUT.views(average.astype(np.float32))[name]
+    for name, part in LAYOUT.split_into_views(out).items():
+        plain = LAYOUT.split_into_views(average.astype(np.float32))[name]
         if name == "bias":
             np.testing.assert_array_equal(part, plain)
         else:
-            wanted = np.mean([LAYOUT.views(model)[name].astype(np.float64).var() for model in models])
+            wanted = np.mean([LAYOUT.split_into_views(model)[name].astype(np.float64).var() for model in models])
             assert part.astype(np.float64).var() == pytest.approx(wanted, rel=1e-6)
             assert part.mean(dtype=np.float64) == pytest.approx(plain.mean(dtype=np.float64), abs=1e-7)
 
@@ -199,10 +199,10 @@ def test_batched_merge_equals_single_merge(size: int) -> None:
         share = np.array([0.5, 0.2, 0.3])
         rows.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
     together = np.empty_like(models)
-    merge(rows, together, tensors, correct=True)
+    merge_models(rows, together, tensors, correct=True)
     for k in range(12):
         alone = np.empty((1, 2 * size), np.float32)
-        merge(rows[k : k + 1], alone, tensors, correct=True)
+        merge_models(rows[k : k + 1], alone, tensors, correct=True)
         assert alone[0].tobytes() == together[k].tobytes()
         single = compute_moments(models[k : k + 1], tensors)
         assert single.variances.tobytes() == found.variances[k : k + 1].tobytes()

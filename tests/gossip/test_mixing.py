@@ -11,12 +11,12 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology, from_networkx
-from fedsim.scenario import expand
+from fedsim.scenario import expand_sweep
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows, spectral_gap
+from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows, compute_spectral_gap
 from fedsim.study.strategies import build_label
 
 UNDIRECTED: dict[str, tuple[Topology, int]] = {
@@ -24,16 +24,16 @@ UNDIRECTED: dict[str, tuple[Topology, int]] = {
     "torus": (kinds.Torus(), 12),
     "complete": (kinds.Complete(), 7),
     "star": (kinds.Star(), 6),
-    "path": (kinds.Path_(), 5),
+    "path": (kinds.PathGraph(), 5),
     "hypercube": (kinds.Hypercube(), 16),
     "regular": (kinds.Regular(degree=4), 15),
     "erdos_renyi": (kinds.ErdosRenyi(probability=0.4), 20),
     "watts_strogatz": (kinds.WattsStrogatz(neighbours=4, rewire=0.3), 20),
     "barabasi_albert": (kinds.BarabasiAlbert(edges=2), 20),
     "stochastic_block": (kinds.StochasticBlock(blocks=3, inside=0.7, between=0.1), 21),
-    "edges": (kinds.Edges(pairs=((0, 1), (1, 2), (2, 0), (2, 3))), 4),
+    "edges": (kinds.EdgeList(pairs=((0, 1), (1, 2), (2, 0), (2, 3))), 4),
     "random_matching": (kinds.RandomMatching(), 9),
-    "fresh_regular": (kinds.FreshRegular(degree=4), 12),
+    "fresh_regular": (kinds.TimeVaryingRegular(degree=4), 12),
 }
 each_graph = pytest.mark.parametrize(("topology", "count"), UNDIRECTED.values(), ids=UNDIRECTED.keys())
 
@@ -57,7 +57,7 @@ def test_every_topology_is_covered_by_these_tests() -> None:
 @pytest.mark.parametrize("law", ["metropolis", "uniform"])
 @pytest.mark.parametrize("self_weight", [None, 0.0, 0.3])
 def test_rows_sum_to_one_and_no_weight_is_negative(topology: Topology, count: int, law: Any, self_weight: Any) -> None:
-    mixed = matrix(topology.graph(World(1, count), 1), law=law, self_weight=self_weight)
+    mixed = matrix(topology.get_graph(EnvironmentInfo(1, count), 1), law=law, self_weight=self_weight)
     np.testing.assert_allclose(mixed.sum(axis=1), 1.0, rtol=0, atol=1e-14)
     assert (mixed >= 0).all()
 
@@ -67,10 +67,10 @@ def test_metropolis_is_doubly_stochastic_also_where_clients_and_edges_are_missin
     topology: Topology, count: int
 ) -> None:
     rule = Gossip(topology=topology, edge_drop_fraction=0.3)
-    world = World(2, count)
+    world = EnvironmentInfo(2, count)
     present = np.flatnonzero(np.arange(count) % 4 != 1)
     for round in range(1, 4):
-        _, exchange = rule.exchange(rule.start(world), world, round, present, present)
+        _, exchange = rule.exchange_messages(rule.start(world), world, round, present, present)
         mixed = exchange.rows.to_dense(count)
         np.testing.assert_allclose(mixed.sum(axis=0), 1.0, rtol=0, atol=1e-14)
         np.testing.assert_allclose(mixed.sum(axis=1), 1.0, rtol=0, atol=1e-14)
@@ -80,8 +80,8 @@ def test_metropolis_is_doubly_stochastic_also_where_clients_and_edges_are_missin
 
 @each_graph
 def test_a_graph_is_a_function_of_the_seed_and_has_no_loops(topology: Topology, count: int) -> None:
-    one, again = topology.graph(World(3, count), 2), topology.draw(World(3, count), 5)
-    other = topology.draw(World(3, count), 5)
+    one, again = topology.get_graph(EnvironmentInfo(3, count), 2), topology.draw(EnvironmentInfo(3, count), 5)
+    other = topology.draw(EnvironmentInfo(3, count), 5)
     assert again.receivers.tolist() == other.receivers.tolist()
     assert again.senders.tolist() == other.senders.tolist()
     assert (one.receivers != one.senders).all()
@@ -91,18 +91,18 @@ def test_a_graph_is_a_function_of_the_seed_and_has_no_loops(topology: Topology, 
 
 
 def test_metropolis_weights_use_larger_degree() -> None:
-    mixed = matrix(kinds.Star().graph(World(0, 5), 1))
+    mixed = matrix(kinds.Star().get_graph(EnvironmentInfo(0, 5), 1))
     np.testing.assert_allclose(mixed[0], 0.2)
     assert mixed[1].tolist() == pytest.approx([0.2, 0.8, 0, 0, 0])
 
 
 def test_uniform_weights_use_own_degree() -> None:
-    mixed = matrix(kinds.Star().graph(World(0, 5), 1), law="uniform")
+    mixed = matrix(kinds.Star().get_graph(EnvironmentInfo(0, 5), 1), law="uniform")
     assert mixed[1].tolist() == pytest.approx([0.5, 0.5, 0, 0, 0])
 
 
 def test_self_weight_overrides_mixing_weights() -> None:
-    mixed = matrix(kinds.Star().graph(World(0, 5), 1), self_weight=0.6)
+    mixed = matrix(kinds.Star().get_graph(EnvironmentInfo(0, 5), 1), self_weight=0.6)
     assert mixed[0].tolist() == pytest.approx([0.6, 0.1, 0.1, 0.1, 0.1])
     assert mixed[1].tolist() == pytest.approx([0.4, 0.6, 0, 0, 0])
 
@@ -111,7 +111,7 @@ def test_self_weight_overrides_mixing_weights() -> None:
     ("target", "wanted"), [("all", [0.5, 0.25, 0.25]), ("neighbours", [0, 0.5, 0.5]), ("self", [1, 0, 0])]
 )
 def test_targets_choose_whose_variance_counts(target: Any, wanted: list[float]) -> None:
-    graph = kinds.Complete().graph(World(0, 3), 1)
+    graph = kinds.Complete().get_graph(EnvironmentInfo(0, 3), 1)
     found = mixing(graph, self_weight=0.5, target=target)
     assert found.targets[:3].tolist() == pytest.approx(wanted)
 
@@ -121,7 +121,7 @@ def test_one_peer_exponential_averages_exactly_in_k_rounds() -> None:
         count = 2**k
         product = np.eye(count)
         for round in range(1, k + 1):
-            product = matrix(kinds.OnePeerExponential().graph(World(0, count), round)) @ product
+            product = matrix(kinds.OnePeerExponential().get_graph(EnvironmentInfo(0, count), round)) @ product
         assert (product == 1 / count).all()
 
 
@@ -130,11 +130,11 @@ def petersen() -> Graph:
 
 
 GAPS: dict[str, Graph] = {
-    "ring 8": kinds.Ring().graph(World(0, 8), 1),
-    "ring 32": kinds.Ring().graph(World(0, 32), 1),
-    "torus 4x4": kinds.Torus().graph(World(0, 16), 1),
-    "hypercube 16": kinds.Hypercube().graph(World(0, 16), 1),
-    "star 5": kinds.Star().graph(World(0, 5), 1),
+    "ring 8": kinds.Ring().get_graph(EnvironmentInfo(0, 8), 1),
+    "ring 32": kinds.Ring().get_graph(EnvironmentInfo(0, 32), 1),
+    "torus 4x4": kinds.Torus().get_graph(EnvironmentInfo(0, 16), 1),
+    "hypercube 16": kinds.Hypercube().get_graph(EnvironmentInfo(0, 16), 1),
+    "star 5": kinds.Star().get_graph(EnvironmentInfo(0, 5), 1),
     "petersen": petersen(),
 }
 
@@ -143,33 +143,37 @@ GAPS: dict[str, Graph] = {
 def test_spectral_gaps_equal_those_of_the_eigenvalues(graph: Graph) -> None:
     mixed = mixing(graph)
     eigenvalues = np.sort(np.abs(np.linalg.eigvalsh(mixed.to_dense(graph.num_clients))))
-    assert spectral_gap([mixed], graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-12)
-    assert spectral_gap([mixed] * 4, graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-7)
+    assert compute_spectral_gap([mixed], graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-12)
+    assert compute_spectral_gap([mixed] * 4, graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-7)
 
 
 def test_known_gaps_in_closed_form() -> None:
-    assert spectral_gap([mixing(GAPS["ring 8"])], 8) == pytest.approx(2 / 3 * (1 - np.cos(np.pi / 4)), abs=1e-12)
-    assert spectral_gap([mixing(GAPS["petersen"])], 10) == pytest.approx(0.5, abs=1e-12)
-    assert spectral_gap([mixing(GAPS["star 5"])], 5) == pytest.approx(0.2, abs=1e-12)
+    assert compute_spectral_gap([mixing(GAPS["ring 8"])], 8) == pytest.approx(
+        2 / 3 * (1 - np.cos(np.pi / 4)), abs=1e-12
+    )
+    assert compute_spectral_gap([mixing(GAPS["petersen"])], 10) == pytest.approx(0.5, abs=1e-12)
+    assert compute_spectral_gap([mixing(GAPS["star 5"])], 5) == pytest.approx(0.2, abs=1e-12)
 
 
 def test_spectral_gap_of_large_graph_is_approximated() -> None:
-    graph = kinds.Regular(degree=8).graph(World(1, 400), 1)
+    graph = kinds.Regular(degree=8).get_graph(EnvironmentInfo(1, 400), 1)
     mixed = mixing(graph)
     exact = 1 - np.sort(np.abs(np.linalg.eigvalsh(mixed.to_dense(400))))[-2]
-    assert spectral_gap([mixed], 400) == pytest.approx(exact, rel=0.02)
+    assert compute_spectral_gap([mixed], 400) == pytest.approx(exact, rel=0.02)
 
 
 def test_disconnected_graph_is_rejected_unless_allowed() -> None:
-    split = kinds.Edges(pairs=((0, 1), (2, 3)))
+    split = kinds.EdgeList(pairs=((0, 1), (2, 3)))
     with pytest.raises(ScenarioError, match="2 parts"):
-        Gossip(topology=split).start(World(1, 4))
+        Gossip(topology=split).start(EnvironmentInfo(1, 4))
     allowed = Gossip(topology=split, allow_disconnected=True)
-    allowed.start(World(1, 4))
-    assert spectral_gap([mixing(allowed.graph(World(1, 4), 1))], 4) == pytest.approx(0.0, abs=1e-12)
+    allowed.start(EnvironmentInfo(1, 4))
+    assert compute_spectral_gap([mixing(allowed.get_graph(EnvironmentInfo(1, 4), 1))], 4) == pytest.approx(
+        0.0, abs=1e-12
+    )
     sparse = kinds.StochasticBlock(blocks=2, inside=1.0, between=0.0)
     with pytest.raises(ScenarioError, match="allow_disconnected"):
-        Gossip(topology=sparse).start(World(1, 6))
+        Gossip(topology=sparse).start(EnvironmentInfo(1, 6))
 
 
 @pytest.mark.parametrize(
@@ -181,28 +185,28 @@ def test_disconnected_graph_is_rejected_unless_allowed() -> None:
         (kinds.Regular(degree=8), 8, "degree"),
         (kinds.WattsStrogatz(neighbours=6), 6, "neighbours"),
         (kinds.BarabasiAlbert(edges=5), 5, "edges"),
-        (kinds.Edges(pairs=((0, 9),)), 3, "pairs"),
-        (kinds.Edges(pairs=((1, 1),)), 3, "pairs"),
-        (kinds.Edges(path="nowhere.txt"), 3, "path"),
+        (kinds.EdgeList(pairs=((0, 9),)), 3, "pairs"),
+        (kinds.EdgeList(pairs=((1, 1),)), 3, "pairs"),
+        (kinds.EdgeList(path="nowhere.txt"), 3, "path"),
     ],
 )
 def test_invalid_topology_options_are_reported_by_key(topology: Topology, count: int, key: str) -> None:
-    found = list(Gossip(topology=topology).problems_in(World(0, count)))
+    found = list(Gossip(topology=topology).find_problems_in(EnvironmentInfo(0, count)))
     assert found[0][0] == f"topology.{key}".rstrip(".")
 
 
 def test_edges_come_from_a_file(tmp_path: Path) -> None:
     (tmp_path / "graph.txt").write_text("# a triangle and a tail\n0 1\n1 2\n2 0\n2 3\n")
-    from_file = kinds.Edges(path="graph.txt").graph(World(0, 4, folder=str(tmp_path)), 1)
-    listed = UNDIRECTED["edges"][0].graph(World(0, 4), 1)
+    from_file = kinds.EdgeList(path="graph.txt").get_graph(EnvironmentInfo(0, 4, folder=str(tmp_path)), 1)
+    listed = UNDIRECTED["edges"][0].get_graph(EnvironmentInfo(0, 4), 1)
     assert from_file.senders.tolist() == listed.senders.tolist()
     assert from_file.receivers.tolist() == listed.receivers.tolist()
 
 
 def test_changing_graphs_change_and_fixed_ones_do_not() -> None:
-    world = World(1, 16)
-    for topology, changes in [(kinds.FreshRegular(degree=4), True), (kinds.Regular(degree=4), False)]:
-        first, second = (topology.graph(world, round).senders.tolist() for round in (1, 2))
+    world = EnvironmentInfo(1, 16)
+    for topology, changes in [(kinds.TimeVaryingRegular(degree=4), True), (kinds.Regular(degree=4), False)]:
+        first, second = (topology.get_graph(world, round).senders.tolist() for round in (1, 2))
         assert (first != second) == changes
 
 
@@ -226,5 +230,5 @@ def test_label_includes_options_that_override_preset() -> None:
 
 
 def test_topology_sweep_has_runs_with_and_without_correction() -> None:
-    runs = expand(Path(__file__).parents[2] / "scenarios" / "gossip" / "topologies.yaml")
+    runs = expand_sweep(Path(__file__).parents[2] / "scenarios" / "gossip" / "topologies.yaml")
     assert [run.strategy.correction for run in runs] == ["none", "variance"] * 4

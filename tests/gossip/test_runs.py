@@ -14,9 +14,9 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import ClientError, ScenarioError
-from fedsim.engine.experiment import build
-from fedsim.engine.run.folder import params_sha256
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.experiment import build_experiment
+from fedsim.engine.run.folder import hash_params
+from fedsim.engine.run.run import execute_run, resume
 from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
@@ -70,7 +70,7 @@ def test_params_hold_all_models_and_their_mean_by_name(tmp_path: Path) -> None:
         assert set(arrays) == {"nodes", "point"}
         assert arrays["nodes"].tolist() == POINTS["model"]["init"]
         assert arrays["point"].tolist() == [2.5, 1.5, 2.5, 3.5]
-        assert run.summary["params_sha256"] == params_sha256(arrays["nodes"])
+        assert run.summary["params_sha256"] == hash_params(arrays["nodes"])
 
 
 def test_vectors_are_not_corrected_by_default(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_dropped_edges_carry_no_messages(tmp_path: Path) -> None:
 def test_initialization_is_independent_or_common(tmp_path: Path) -> None:
     still = {**DIGITS, "client": {"lr": 0}, "rounds": 1}
     apart = fedsim.run(gossip(still, self_weight=1.0), out=tmp_path / "independent")
-    experiment = build(read(still, {}))
+    experiment = build_experiment(read(still, {}))
     assert nodes(apart)[3].tobytes() == experiment.trainer.create_initial_model(3).tobytes()
     assert len({row.tobytes() for row in nodes(apart)}) == 12
     same = fedsim.run(gossip(still, initialisation="common"), out=tmp_path / "common")
@@ -130,7 +130,7 @@ def test_initialization_is_independent_or_common(tmp_path: Path) -> None:
 
 def test_evaluation_metrics_match_final_models(tmp_path: Path) -> None:
     run = fedsim.run(DIGITS, out=tmp_path / "run")
-    experiment, models = build(read(DIGITS, {})), nodes(run)
+    experiment, models = build_experiment(read(DIGITS, {})), nodes(run)
     evaluations = [experiment.evaluator.evaluate(model) for model in models]
     accuracies = [found["accuracy"] for found in evaluations]
     mean = models.astype(np.float64).mean(axis=0)
@@ -148,15 +148,18 @@ def test_evaluation_metrics_match_final_models(tmp_path: Path) -> None:
 def test_variances_are_reported_per_layer_and_biases_have_none(tmp_path: Path) -> None:
     scenario = {**DIGITS, "client": {"lr": 0}, "participation": {"kind": "full"}, "rounds": 1}
     run = fedsim.run(gossip(scenario, correction="none"), out=tmp_path / "run")
-    experiment, metric_names = build(read(scenario, {})), run.rounds["metric"]
+    experiment, metric_names = build_experiment(read(scenario, {})), run.rounds["metric"]
     layout = experiment.trainer.layout
     tagged = {name.split(".", 1)[1] for name in metric_names if name.startswith("variance_merged.")}
     assert tagged == {name for name, shape in zip(layout.names, layout.shapes, strict=True) if len(shape) == 2}
     first = layout.names[0]
     starts = np.stack(
-        [layout.views(experiment.trainer.create_initial_model(k))[first].astype(np.float64) for k in range(12)]
+        [
+            layout.split_into_views(experiment.trainer.create_initial_model(k))[first].astype(np.float64)
+            for k in range(12)
+        ]
     )
-    ends = layout.views(nodes(run))[first].astype(np.float64)
+    ends = layout.split_into_views(nodes(run))[first].astype(np.float64)
     before = np.mean([start.var() for start in starts])
     assert series(run, f"variance_before.{first}") == [pytest.approx(before)]
     assert series(run, f"variance_trained.{first}") == [pytest.approx(before)]
@@ -286,7 +289,7 @@ def test_resumed_run_equals_uninterrupted_run(ticks: Any, saved: Any, tmp_path: 
             raise StopError
 
     with pytest.raises(StopError):
-        execute(read(base, {}), out=tmp_path / "part", at=stop)
+        execute_run(read(base, {}), out=tmp_path / "part", on_phase=stop)
     assert (tmp_path / "part" / "checkpoints" / "round-00000004").exists() == (saved is not None)
     done = resume(tmp_path / "part")
     assert done.summary["params_sha256"] == whole.summary["params_sha256"]
@@ -310,14 +313,14 @@ def test_resumed_run_equals_uninterrupted_run(ticks: Any, saved: Any, tmp_path: 
 def test_invalid_options_are_rejected_by_key(change: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as error:
         read(gossip(DIGITS, **change), {})
-    assert key in {problem.key for problem in error.value.problems}
+    assert key in {problem.key for problem in error.value.find_problems}
 
 
 def test_features_that_need_a_server_are_rejected() -> None:
     for section, key in (({"engine": {"kind": "flower"}}, "engine.kind"), ({"probe": {"every": 1}}, "probe")):
         with pytest.raises(ScenarioError) as error:
             read({**DIGITS, **section}, {})
-        assert [problem.key for problem in error.value.problems] == [key]
+        assert [problem.key for problem in error.value.find_problems] == [key]
 
 
 def test_saved_scenario_reproduces_run(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
-from fedsim.core import Layout, World
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
+from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology
 from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows
@@ -51,7 +51,7 @@ def merged(models: Models, mixed: MixingRows, *, correct: bool) -> Models:
         share, aim = mixed.weights[entries], mixed.targets[entries]
         made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
     out = np.empty_like(models)
-    merge(made, out, TENSORS, correct=correct)
+    merge_models(made, out, TENSORS, correct=correct)
     return out
 
 
@@ -66,7 +66,7 @@ def variances(models: Models) -> npt.NDArray[np.float64]:
 @each_graph
 @pytest.mark.parametrize("beta", [0.25, 0.5])
 def test_one_plain_merge_shrinks_variance_as_predicted(topology: Topology, count: int, beta: float) -> None:
-    graph = topology.graph(World(1, count), 1)
+    graph = topology.get_graph(EnvironmentInfo(1, count), 1)
     models = independent(count)
     after = variances(merged(models, mixing(graph, self_weight=beta), correct=False))
     degrees = graph.in_degrees
@@ -76,7 +76,7 @@ def test_one_plain_merge_shrinks_variance_as_predicted(topology: Topology, count
 
 @few_graphs
 def test_plain_merges_end_at_the_sum_of_squared_stationary_weights(topology: Topology, count: int) -> None:
-    graph = topology.graph(World(1, count), 1)
+    graph = topology.get_graph(EnvironmentInfo(1, count), 1)
     mixed = mixing(graph, self_weight=0.5)
     models = independent(count)
     for _ in range(400):
@@ -87,7 +87,7 @@ def test_plain_merges_end_at_the_sum_of_squared_stationary_weights(topology: Top
 
 @few_graphs
 def test_corrected_merges_keep_the_variance_for_500_merges_without_drift(topology: Topology, count: int) -> None:
-    mixed = mixing(topology.graph(World(1, count), 1))
+    mixed = mixing(topology.get_graph(EnvironmentInfo(1, count), 1))
     models = independent(count)
     before = variances(models).mean()
     for _ in range(500):
@@ -99,7 +99,7 @@ def test_corrected_merges_keep_the_variance_for_500_merges_without_drift(topolog
 
 
 def test_tian2024_preset_keeps_variance() -> None:
-    graph = kinds.Regular(degree=4).graph(World(1, 16), 1)
+    graph = kinds.Regular(degree=4).get_graph(EnvironmentInfo(1, 16), 1)
     mixed = mixing(graph, self_weight=0.5, target="neighbours")
     models = independent(16)
     before = variances(models).mean()
@@ -109,7 +109,7 @@ def test_tian2024_preset_keeps_variance() -> None:
 
 
 def test_correction_has_no_effect_on_identical_models() -> None:
-    mixed = mixing(kinds.Complete().graph(World(1, 6), 1))
+    mixed = mixing(kinds.Complete().get_graph(EnvironmentInfo(1, 6), 1))
     models = merged(independent(6), mixed, correct=True)
     again = merged(models, mixed, correct=True)
     assert again.tobytes() == models.tobytes()
@@ -119,11 +119,11 @@ def test_correction_has_no_effect_on_identical_models() -> None:
 def test_a_self_weight_of_one_changes_nothing(correct: bool) -> None:
     models = independent(8)
     for target in ("all", "neighbours", "self"):
-        mixed = mixing(kinds.Ring().graph(World(1, 8), 1), self_weight=1.0, target=target)
+        mixed = mixing(kinds.Ring().get_graph(EnvironmentInfo(1, 8), 1), self_weight=1.0, target=target)
         assert merged(models, mixed, correct=correct).tobytes() == models.tobytes()
 
 
 def test_a_single_neighbor_with_the_whole_weight_is_copied() -> None:
     models = independent(2)
-    mixed = mixing(kinds.Path_().graph(World(1, 2), 1), self_weight=0.0)
+    mixed = mixing(kinds.PathGraph().get_graph(EnvironmentInfo(1, 2), 1), self_weight=0.0)
     assert merged(models, mixed, correct=True).tobytes() == models[::-1].tobytes()

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedsim.core.client_hooks import Given
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.strategies.corrections.scaffold import Scaffold
 
 
@@ -17,16 +17,16 @@ def _require_numpy(*arrays):
 class InPlaceScaffold(Scaffold):
     """SCAFFOLD, written so that it modifies its arguments."""
 
-    def begin(self, lane):
+    def before_training(self, lane):
         shift = lane.own["control"]
         _require_numpy(shift, lane.params, lane.shared["c"])
         np.subtract(lane.shared["c"], shift, out=shift)
-        return Given(shift=shift)
+        return TrainingAdjustments(shift=shift)
 
-    def remember(self, lane, trained):
+    def after_training(self, lane, trained):
         _require_numpy(trained.delta, trained.shift, lane.own["control"])
-        return super().remember(lane, trained)
+        return super().after_training(lane, trained)
 
-    def known(self, lane):
+    def get_reference_vectors(self, lane):
         _require_numpy(lane.own["control"])
         return lane.own

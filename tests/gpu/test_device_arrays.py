@@ -9,8 +9,8 @@ from fedsim.clients import device, formats
 from fedsim.clients.device import ArrayDevice, DeviceArray
 from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.memory import Memory
-from fedsim.clients.sketch import EXACT, RandomProjection
-from fedsim.privacy.clipping import clip_rows
+from fedsim.clients.sketch import MAX_UNPROJECTED_SIZE, RandomProjection
+from fedsim.privacy.clipping import clip_update_norms
 from tests.gpu import simulated_cuda
 
 ROWS = np.random.default_rng(0).standard_normal((4, 50)).astype(np.float32)
@@ -28,7 +28,7 @@ def assigned(rows):
 
 def clipped(rows):
     rows[1], rows[2, 0], rows[3] = 0.0, np.inf, ROWS[3] / 100
-    clip_rows(rows, 1.0)
+    clip_update_norms(rows, 1.0)
     return rows
 
 
@@ -50,18 +50,18 @@ EXPRESSIONS = {
 
 @pytest.mark.parametrize("name", EXPRESSIONS)
 def test_an_expression_stays_on_the_device_and_equals_numpy(name, monkeypatch):
-    monkeypatch.setattr(device, "FLOAT64_BYTES", 8 * 4 * 16)  # The reductions take four parts.
+    monkeypatch.setattr(device, "FLOAT64_CHUNK_BYTES", 8 * 4 * 16)  # The reductions take four parts.
     expected = EXPRESSIONS[name](ROWS.copy())
     with monkeypatch.context() as patch:
         patch.setattr(DeviceArray, "__array__", lambda *_, **__: pytest.fail("an operand was downloaded"))
-        found = EXPRESSIONS[name](ArrayDevice("cuda").put(ROWS))
+        found = EXPRESSIONS[name](ArrayDevice("cuda").move_array(ROWS))
     assert isinstance(found, DeviceArray)
     assert found.dtype == expected.dtype
     np.testing.assert_allclose(np.asarray(found), expected, rtol=1e-6 if expected.dtype == np.float32 else 1e-12)
 
 
 def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
-    rows = ArrayDevice("cuda").put(ROWS)
+    rows = ArrayDevice("cuda").move_array(ROWS)
     assert np.array_equal(np.median(rows, axis=0), np.median(ROWS, axis=0))
     assert rows.mean() == ROWS.mean()
     host = ROWS.copy()
@@ -78,7 +78,7 @@ def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
 def test_storage_formats_give_the_same_results_as_on_the_cpu(dtype):
     number_format, clients = formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
     rows = ROWS * np.array([[1], [0], [1e-20], [1e20]], np.float32)
-    stored = number_format.encode(ArrayDevice("cuda").put(rows), clients, 2)
+    stored = number_format.encode(ArrayDevice("cuda").move_array(rows), clients, 2)
     expected = number_format.encode(rows, clients, 2)
     assert isinstance(stored, DeviceArray)
     assert np.array_equal(np.asarray(stored), expected)
@@ -86,17 +86,17 @@ def test_storage_formats_give_the_same_results_as_on_the_cpu(dtype):
 
 
 def test_the_sketch_equals_that_of_the_cpu():
-    gpu, sketch = ArrayDevice("cuda"), RandomProjection(1, EXACT + 1)
-    rows = np.random.default_rng(1).standard_normal((2, EXACT + 1)).astype(np.float32)
-    np.testing.assert_allclose(sketch.to_device(gpu).apply(gpu.put(rows)), sketch.apply(rows), atol=1e-12)
+    gpu, sketch = ArrayDevice("cuda"), RandomProjection(1, MAX_UNPROJECTED_SIZE + 1)
+    rows = np.random.default_rng(1).standard_normal((2, MAX_UNPROJECTED_SIZE + 1)).astype(np.float32)
+    np.testing.assert_allclose(sketch.to_device(gpu).apply(gpu.move_array(rows)), sketch.apply(rows), atol=1e-12)
 
 
 def test_a_cached_upload_follows_the_values_and_not_the_object():
     gpu, values = ArrayDevice("cuda"), np.zeros(3, np.float32)
-    first = gpu.put_cached("model", values)
-    assert gpu.put_cached("model", values.copy()) is first
+    first = gpu.move_array_cached("model", values)
+    assert gpu.move_array_cached("model", values.copy()) is first
     values[1] = -0.0
-    assert np.signbit(np.asarray(gpu.put_cached("model", values))).tolist() == [False, True, False]
+    assert np.signbit(np.asarray(gpu.move_array_cached("model", values))).tolist() == [False, True, False]
     assert not np.signbit(np.asarray(first)).any()
 
 
@@ -107,10 +107,10 @@ def test_stored_rows_fill_half_of_the_gpu_and_then_spill(tier, tmp_path, monkeyp
     gpu, size, clients = ArrayDevice("cuda"), 10_000, np.arange(7)
     rows = np.random.default_rng(2).standard_normal((7, size)).astype(np.float32)
     path, block = tmp_path / "rows" if tier == "disk" else None, 2 * 4 * size
-    memory, uploaded = Memory(size, path=path, device=gpu), gpu.put(rows)
+    memory, uploaded = Memory(size, path=path, device=gpu), gpu.move_array(rows)
     half = get_gpu_memory_bytes() // 2
     with simulated_cuda.memory(half + 2 * block + block // 2):
-        memory.open(1)
+        memory.begin_round(1)
         memory.write(clients, uploaded)
     assert (memory.gpu_nbytes, memory.nbytes) == (2 * block, 4 * block)
     assert path is None or path.stat().st_size == 2 * block

@@ -85,7 +85,7 @@ def test_custom_training_takes_no_gpu_in_a_cpu_run():
     ("threshold_s", "options", "expected"), [(0.0, [], 1), (0.0, ["--device", "cpu"], 0), (120.0, [], 0)]
 )
 def test_a_long_cpu_run_mentions_a_visible_gpu_once(threshold_s, options, expected, command, monkeypatch):
-    monkeypatch.setattr("fedsim.engine.run.gpu_hosts.WORTH_A_GPU_S", threshold_s)
+    monkeypatch.setattr("fedsim.engine.run.gpu_hosts.SUGGEST_GPU_ABOVE_S", threshold_s)
     code, output = command("run", scenario(rounds=1), *options)
     assert (code, output.count("--device cuda")) == (0, expected)
 
@@ -125,12 +125,12 @@ def test_the_gpu_settings_hold_during_the_run_and_are_restored(deterministic):
         fast = backends.cudnn.benchmark, backends.cudnn.allow_tf32, backends.cuda.matmul.allow_tf32
         return torch.are_deterministic_algorithms_enabled(), *fast
 
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
     from fedsim.scenario import from_dict
 
     before, during = settings(), set()
     engine = BASE["engine"] | {"device": "cuda", "deterministic": deterministic}
-    execute(from_dict(scenario(engine=engine)), out="run", at=lambda phase, round: during.add(settings()))
+    execute_run(from_dict(scenario(engine=engine)), out="run", on_phase=lambda phase, round: during.add(settings()))
     assert during == {(deterministic, *[not deterministic] * 3)}
     assert settings() == before
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import CapacityError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import BASE, IMAGES, ref, run, scenario
@@ -23,8 +23,10 @@ def trainer_and_start(source):
     """Return the trainer of a scenario's GPU host, and the first model."""
     from fedsim.backends.host_factory import create_host
 
-    experiment = build(from_dict(source))
-    return create_host(experiment.host_plan(), experiment.data, [0]).trainer, experiment.trainer.create_initial_model()
+    experiment = build_experiment(from_dict(source))
+    return create_host(
+        experiment.build_host_plan(), experiment.data, [0]
+    ).trainer, experiment.trainer.create_initial_model()
 
 
 @pytest.fixture(autouse=True)

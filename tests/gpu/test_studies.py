@@ -10,7 +10,7 @@ import fedsim
 from fedsim.scenario import from_dict
 from fedsim.study import workers
 from fedsim.study.batch import PlannedRun
-from fedsim.study.lanes import group_into_streams
+from fedsim.study.lanes import group_runs_for_batching
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run, scenario
 
@@ -41,7 +41,7 @@ def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
         for seed in (1, 2)
     ]
     assert [one.scenario.engine.kind for one in planned] == ["serial"] * 2
-    assert group_into_streams([one.scenario for one in planned], 1).groups == ((0,), (1,))
+    assert group_runs_for_batching([one.scenario for one in planned], 1).groups == ((0,), (1,))
 
 
 @pytest.mark.simulated

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 
 def chain():
@@ -96,7 +96,7 @@ class Proximal:
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-        return Work(module, {"loss": loss.item()}, 1 if state is None else state + 1)
+        return LocalTrainingResult(module, {"loss": loss.item()}, 1 if state is None else state + 1)
 
 
 class Keeps:
@@ -107,7 +107,7 @@ class Keeps:
             with torch.no_grad():
                 for weight, velocity, gradient in zip(module.parameters(), kept, gradients, strict=False):
                     weight -= batches.lr * velocity.mul_(0.5).add_(gradient)
-        return Work(module, {}, kept)
+        return LocalTrainingResult(module, {}, kept)
 
 
 class Scaled:
@@ -132,9 +132,9 @@ class WeightedHits(nn.Module):
 class TakesAnyGpu:
     def train(self, module, batches, start, round, rng, state):
         device = "cuda" if torch.cuda.is_available() else "cpu"
-        return Work(torch.ones(len(start), device=device) / 1000)
+        return LocalTrainingResult(torch.ones(len(start), device=device) / 1000)
 
 
 class Hungry:
     def train(self, module, batches, start, round, rng, state):
-        return Work(torch.zeros(1 << 50, device="cuda")[: len(start)])
+        return LocalTrainingResult(torch.zeros(1 << 50, device="cuda")[: len(start)])

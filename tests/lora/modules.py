@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 
 class OneLayer(nn.Module):
@@ -44,4 +44,4 @@ class SetFactors:
             for factor, values in ((module.layer.lora_B, self.b), (module.layer.lora_A, self.a)):
                 if factor["default"].weight.requires_grad:
                     factor["default"].weight.copy_(torch.tensor(values[client]))
-        return Work(module)
+        return LocalTrainingResult(module)

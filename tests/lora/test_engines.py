@@ -5,8 +5,8 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.strategies import catalogue
-from fedsim.strategies.corrections import catalogue as corrections
+from fedsim.strategies import get_catalog
+from fedsim.strategies.corrections import get_catalog as corrections
 from tests.lora.runs import METHODS, all_methods, digits, full_only, run, table, tensors
 
 pytestmark = pytest.mark.slow
@@ -82,7 +82,7 @@ OPTIONS = {
     "ifca": {"clusters": 2, "inner": {"name": "fedstale"}},
 }
 OTHERS = {
-    **{name: {"strategy": {"name": name, **OPTIONS.get(name, {})}} for name in catalogue()},
+    **{name: {"strategy": {"name": name, **OPTIONS.get(name, {})}} for name in get_catalog()},
     **{f"correction {name}": {"strategy": {"name": "fedavg", "correction": {"name": name}}} for name in corrections()},
     **{process["kind"]: {"participation": process} for process in PROCESSES},
     "buffered": {"server": {"kind": "buffered", "concurrency": 4, "buffer": 2}, "participation": {"kind": "full"}},

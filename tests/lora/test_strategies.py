@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy.testing import assert_allclose
 
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.lora.runs import LAYOUTS, A, B, all_methods, full_only, one_layer, run, table, tensors, weight
 
@@ -116,7 +116,7 @@ def test_the_probe_equals_the_enumeration_of_all_cohorts(method):
     participation = {"kind": "bernoulli", "probabilities": P.tolist()}
     probe = {"every": 4, "draws": 400, "betas": [0.6]}
     scenario = scenario_of(method, rounds=4, strategy=strategy_of(0.6, 0.7), participation=participation, probe=probe)
-    process = build(from_dict(scenario)).process
+    process = build_experiment(from_dict(scenario)).process
     cohorts = [process.cohort(round).tolist() for round in (1, 2, 3)]
     reference = Reference(method, 0.6, 0.7)
     for cohort in cohorts:

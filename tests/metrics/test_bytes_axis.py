@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 import fedsim
 from fedsim.analysis.bands import compute_band
 from fedsim.analysis.curves.x_axis import plot_against_bytes
-from fedsim.analysis.figures import Panel, draw, draw_panel_grid
+from fedsim.analysis.figures import Panel, draw_panel_grid, render_panels_png
 from fedsim.analysis.page.page import page
 
 ROUNDS = np.array([1, 2, 3, 4])
@@ -35,7 +35,7 @@ def test_curves_are_plotted_against_cumulative_bytes() -> None:
     np.testing.assert_allclose(moved.curves["whole"].rounds, [0, 4e6, 8e6])  # means of two seeds
     np.testing.assert_allclose(moved.curves["coded"].rounds, [0, 4e4, 8e4])
     assert moved.curves["coded"].mean.tolist() == [0.1, 0.5, 0.9]
-    assert draw("s", [moved]).startswith(b"\x89PNG")
+    assert render_panels_png("s", [moved]).startswith(b"\x89PNG")
     assert "test accuracy over bytes" in page("s", [moved])
 
 
@@ -66,7 +66,7 @@ def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
     ends = {"short": 10, "long": 10_000}
     curves = {label: compute_band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()}
     figure = Figure()
-    draw_panel_grid(figure, "s", [Panel("loss", curves, "test_loss", over="bytes_up")])
+    draw_panel_grid(figure, "s", [Panel("loss", curves, "test_loss", x_axis="bytes_up")])
     axes = figure.axes[0]
     shown = [one.get_text() for axis in (axes.xaxis, axes.yaxis) for one in axis.get_ticklabels(which="both")]
     assert axes.get_xscale() == axes.get_yscale() == "log"

@@ -8,7 +8,7 @@ import pytest
 
 from fedsim.analysis.cards.claims import check_claim, check_rounds_claim
 from fedsim.analysis.paired import RoundsToTarget
-from fedsim.scenario.claim import ROUNDS, Claim
+from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim
 
 BASE = [0.50, 0.60, 0.70]
 BETTER = [0.60, 0.71, 0.80]
@@ -44,37 +44,39 @@ def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any]
 
 def test_one_seed_leaves_a_claim_undecided() -> None:
     result = check_claim(claim(above="b"), [0.99], [0.01])
-    assert (result.verdict, result.found.count, bool(result.note)) == ("undecided", 1, True)
+    assert (result.verdict, result.difference.count, bool(result.note)) == ("undecided", 1, True)
     unmeasured = check_claim(claim(above="b"), [float("nan")] * 3, BASE)
-    assert (unmeasured.verdict, unmeasured.found.count) == ("undecided", 0)
+    assert (unmeasured.verdict, unmeasured.difference.count) == ("undecided", 0)
     assert unmeasured.note not in ("", result.note)
 
 
 def test_failed_seed_is_excluded_from_both_sides() -> None:
     result = check_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
-    assert (result.verdict, result.found.count, result.note.startswith("1 seed ")) == ("holds", 3, True)
+    assert (result.verdict, result.difference.count, result.note.startswith("1 seed ")) == ("holds", 3, True)
 
 
 def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
     fast, slow = ([RoundsToTarget(n) for n in rounds] for rounds in ((50, 60, 50), (90, 101, 90)))
-    faster = claim(metric=ROUNDS, below="b")
+    faster = claim(metric=ROUNDS_TO_TARGET, below="b")
     assert check_rounds_claim(faster, fast, slow).verdict == "holds"
     assert check_rounds_claim(faster, slow, fast).verdict == "fails"
     assert check_rounds_claim(faster, fast[:1], slow[:1]).verdict == "undecided"
     seldom = [RoundsToTarget(50, apart=50)] * 3  # evaluated in rounds 50 and 100
-    assert check_rounds_claim(claim(metric=ROUNDS, within="b", by=1), seldom, seldom).verdict == "undecided"
+    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, within="b", by=1), seldom, seldom).verdict == "undecided"
 
 
 def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
     fast, never = [RoundsToTarget(50)] * 4, [RoundsToTarget(100, censored=True)] * 4
-    holds = check_rounds_claim(claim(metric=ROUNDS, below="b"), fast, never)
+    holds = check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast, never)
     assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
-    assert check_rounds_claim(claim(metric=ROUNDS, below="b"), fast[:3], never[:3]).verdict == "undecided"  # p = 0.1
+    assert (
+        check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast[:3], never[:3]).verdict == "undecided"
+    )  # p = 0.1
     assert holds.as_json()["seeds"] == 4
-    assert check_rounds_claim(claim(metric=ROUNDS, above="b"), fast, never).verdict == "fails"
-    assert check_rounds_claim(claim(metric=ROUNDS, above="b"), never, fast).verdict == "holds"
-    assert check_rounds_claim(claim(metric=ROUNDS, below="b"), never, never).verdict == "undecided"
-    margin = check_rounds_claim(claim(metric=ROUNDS, below="b", by=10), fast, never)
+    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), fast, never).verdict == "fails"
+    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), never, fast).verdict == "holds"
+    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), never, never).verdict == "undecided"
+    margin = check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b", by=10), fast, never)
     assert (margin.verdict, "cannot be computed" in margin.note) == ("undecided", True)
 
 
@@ -86,9 +88,9 @@ def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
         ({"within": "b"}, "by"),
         ({"above": 0.5, "times": 2.0}, "times"),
         ({"above": "a"}, "above"),
-        ({"metric": ROUNDS, "below": 10.0, "at": 5}, "at"),
+        ({"metric": ROUNDS_TO_TARGET, "below": 10.0, "at": 5}, "at"),
         ({"metric": "accuracy", "above": "b"}, "metric"),
     ],
 )
 def test_invalid_claim_is_rejected_at_its_key(given: dict[str, Any], key: str) -> None:
-    assert [found for found, _ in claim(**given).problems()] == [key]
+    assert [found for found, _ in claim(**given).find_problems()] == [key]

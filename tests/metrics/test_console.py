@@ -8,7 +8,7 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from fedsim.metrics import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded
-from fedsim.metrics.sinks.console import CLIENT_NOTICES, ConsoleSink
+from fedsim.metrics.sinks.console import MAX_CLIENT_NOTICES, ConsoleSink
 from tests.metrics.conftest import started
 
 START = started(name="toy-digits", rounds=100, folder="runs/toy-digits-1", store="runs/fedsim.db", wall_time=0.0)
@@ -146,7 +146,7 @@ def test_only_the_first_client_notices_are_printed() -> None:
     crashes = [Notice(run="a", round=r, kind="crash", text="Traceback\nBoom", client=r) for r in range(20)]
     lines = render([START, *crashes, ended()]).splitlines()
     assert lines[1] == "round 0: client 0 crash: Boom"
-    assert sum("crash: Boom" in line for line in lines) == CLIENT_NOTICES
+    assert sum("crash: Boom" in line for line in lines) == MAX_CLIENT_NOTICES
     assert sum("further notices" in line for line in lines) == 1
     assert "  notices about clients      20" in lines
 

@@ -11,7 +11,7 @@ from rich.console import Console
 from fedsim.analysis import comparison, report
 from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
-from fedsim.metrics.registry import HEADLINES, get_display_name
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.service.assets import DisplayNamesModule
 from fedsim.store.database import Store
@@ -23,7 +23,7 @@ FINAL = {"test_accuracy": 0.875, "test_loss": 0.5, "distance": 2.0}
 
 
 def test_display_names_are_unique() -> None:
-    labels = [metric.words for metric in METRICS.values()]
+    labels = [metric.display_name for metric in METRICS.values()]
     assert len(set(labels)) == len(labels)
 
 
@@ -48,8 +48,8 @@ def test_run_list_header_uses_display_names(tmp_path: Path, capsys: pytest.Captu
 
 
 def test_reports_and_comparisons_use_the_same_labels() -> None:
-    shown = {measure.metric: measure.title for measure in comparison.MEASURES}
-    assert shown == {metric: get_display_name(metric) for metric in report.MEASURES}
+    shown = {measure.metric: measure.title for measure in comparison.DEFAULT_MEASURES}
+    assert shown == {metric: get_display_name(metric) for metric in report.DEFAULT_METRICS}
 
 
 def test_dashboard_uses_display_names() -> None:
@@ -72,4 +72,4 @@ def test_reference_page_uses_display_names() -> None:
     page = (ROOT / "docs" / "reference/metrics.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| `([a-z0-9_]+)` \| ([^|]+) \|", page, re.MULTILINE))
     assert rows == {name: get_display_name(name) for name in rows}
-    assert {*HEADLINES} <= rows.keys()
+    assert {*MAIN_METRICS} <= rows.keys()

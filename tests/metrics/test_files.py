@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.system.files import atomic_folder, atomic_write, remove_temporaries
+from fedsim.system.files import atomic_folder, atomic_write, remove_temporary_files
 
 
 def names(folder: Path) -> list[str]:
@@ -88,5 +88,5 @@ def test_only_temporary_files_are_cleaned_up(tmp_path: Path) -> None:
     (tmp_path / ".summary.json.77.tmp").touch()
     (tmp_path / "notes.tmp").touch()
     (tmp_path / "round-1").mkdir()
-    remove_temporaries(tmp_path)
+    remove_temporary_files(tmp_path)
     assert names(tmp_path) == ["notes.tmp", "round-1"]

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.metrics.spool import SPOOL, Spool
+from fedsim.metrics.spool import SPOOL_FILE, Spool
 from fedsim.store.database import Store
 from fedsim.store.engines import JOURNAL_VARIABLE
 from fedsim.store.sink import DatabaseSink, deliver_spool
@@ -135,19 +135,19 @@ def test_local_only_locks_are_replaced_by_a_lock_folder(
 
 def test_without_locks_a_running_runs_spool_is_not_delivered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = mount_as("lustre", "rw,localflock", tmp_path, monkeypatch)
-    spool = Spool(folder / SPOOL, str(folder / "fedsim.db"))
+    spool = Spool(folder / SPOOL_FILE, str(folder / "fedsim.db"))
     spool.append([started(), done(1)])
     spool.close()  # its owner's lock is on another machine
     (folder / ".lock").touch()
     with pytest.raises(BlockingIOError):
-        deliver_spool(folder / SPOOL, folder / "fedsim.db")
+        deliver_spool(folder / SPOOL_FILE, folder / "fedsim.db")
     (folder / ".lock").unlink()
-    assert deliver_spool(folder / SPOOL, folder / "fedsim.db") == 2
+    assert deliver_spool(folder / SPOOL_FILE, folder / "fedsim.db") == 2
 
 
 def test_a_replaced_store_is_noticed_without_a_write_ahead_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = mount_as("nfs4", "rw", tmp_path, monkeypatch) / "fedsim.db"
-    sink = DatabaseSink(file, tmp_path / SPOOL)
+    sink = DatabaseSink(file, tmp_path / SPOOL_FILE)
     sink.write([started(), done(1)])
     file.unlink()
     sink.write([done(2)])
@@ -163,7 +163,7 @@ def test_the_environment_overrides_the_mode(tmp_path: Path, monkeypatch: pytest.
     assert journal_mode(file) == "wal"
     monkeypatch.setenv(JOURNAL_VARIABLE, "fast")
     with pytest.raises(ScenarioError, match=JOURNAL_VARIABLE):
-        DatabaseSink(file, tmp_path / SPOOL)
+        DatabaseSink(file, tmp_path / SPOOL_FILE)
 
 
 @pytest.mark.slow

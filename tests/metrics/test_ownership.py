@@ -7,7 +7,7 @@ from sqlalchemy import select
 
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.senders import NOBODY, RunOwnershipError, hash_token
+from fedsim.store.senders import ANONYMOUS_SENDER, RunOwnershipError, hash_token
 from tests.metrics.conftest import done, started
 
 ALICE, BOB = hash_token("alice"), hash_token("bob")
@@ -42,7 +42,7 @@ def test_local_process_may_write_any_run_and_owns_none(address: str) -> None:
         for sender in (ALICE, BOB):
             with pytest.raises(RunOwnershipError):
                 store.write([done(1, "b")], sender)
-        store.write([done(1, "b")], NOBODY)
+        store.write([done(1, "b")], ANONYMOUS_SENDER)
         assert [row.round for row in store.runs()] == [1, 1]
 
 

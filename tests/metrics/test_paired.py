@@ -16,8 +16,8 @@ from fedsim.analysis.paired import (
     adjust_by_holm,
     compute_median_rounds,
     compute_rounds_difference,
-    log_rank,
-    log_rank_z,
+    log_rank_p_value,
+    log_rank_test,
     paired_difference,
     rounds_to_target,
     t_interval,
@@ -55,7 +55,7 @@ def test_pairing_removes_variation_shared_by_seeds() -> None:
     found = paired_difference(seeds + extra, seeds)  # mean 1.5, s^2 = 1/3, s / sqrt(4) = 0.2887
     assert found.mean == 1.5
     assert found.half_width == pytest.approx(3.182446 * sqrt(1 / 3) / 2)
-    assert found.verdict == "above"
+    assert found.significant_side == "above"
     apart = t_interval(seeds + extra)
     assert apart.half_width > 50 * found.half_width
 
@@ -75,18 +75,18 @@ def test_unpaired_seeds_are_excluded() -> None:
 
 def test_equal_runs_have_zero_difference() -> None:
     found = paired_difference([1.0, 2.0, 3.0], [1.0, 2.0, 3.0])
-    assert (found.mean, found.low, found.high, found.p_value, found.verdict) == (0.0, 0.0, 0.0, 1.0, "")
+    assert (found.mean, found.low, found.high, found.p_value, found.significant_side) == (0.0, 0.0, 0.0, 1.0, "")
 
 
 def test_constant_difference_has_p_value_zero() -> None:
     found = paired_difference([2.0, 3.0], [1.0, 2.0])
-    assert (found.mean, found.p_value, found.verdict) == (1.0, 0.0, "above")
+    assert (found.mean, found.p_value, found.significant_side) == (1.0, 0.0, "above")
 
 
 def test_a_difference_of_one_seed_has_no_verdict() -> None:
     found = paired_difference([2.0], [1.0])
     assert isinstance(found, PairedDifference)
-    assert found.verdict == ""
+    assert found.significant_side == ""
     assert isnan(found.p_value)
 
 
@@ -99,14 +99,14 @@ def test_holm_adjustment_is_scaled_and_monotonic() -> None:
 
 
 def test_first_round_that_reaches_the_target_counts() -> None:
-    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher=True) == RoundsToTarget(5, apart=5)
-    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher=False) == RoundsToTarget(5, apart=5)
+    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher_is_better=True) == RoundsToTarget(5, apart=5)
+    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher_is_better=False) == RoundsToTarget(5, apart=5)
 
 
 def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
-    found = rounds_to_target([0, 5, 10], [0.1, 0.2, nan], 0.8, higher=True)
+    found = rounds_to_target([0, 5, 10], [0.1, 0.2, nan], 0.8, higher_is_better=True)
     assert (found, str(found)) == (RoundsToTarget(10, censored=True), ">10")
-    assert rounds_to_target([], [], 0.8, higher=True).censored
+    assert rounds_to_target([], [], 0.8, higher_is_better=True).censored
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_log_rank_test_matches_a_worked_example() -> None:
     # 2 - (1/2 + 1/3 + 1/2), and the variance 1/4 + 2/9 + 1/4
     z = (2 - 4 / 3) / (13 / 18) ** 0.5
     # The scores are 3/4, -1/12 against 5/12, -13/12; four of the six pairs sum to at least 2/3 in magnitude.
-    assert log_rank_z(
+    assert log_rank_test(
         [RoundsToTarget(10), RoundsToTarget(30)], [RoundsToTarget(20), RoundsToTarget(40)]
     ) == pytest.approx((z, 4 / 6))
 
@@ -152,23 +152,23 @@ def test_the_log_rank_p_value_counts_all_permutations(ours: int, theirs: int) ->
         return abs(total)
 
     every = [excess(group) for group in combinations(range(len(runs)), ours)]
-    assert log_rank(runs[:ours], runs[ours:]) == pytest.approx(np.mean(np.array(every) >= every[0] - 1e-9))
+    assert log_rank_p_value(runs[:ours], runs[ours:]) == pytest.approx(np.mean(np.array(every) >= every[0] - 1e-9))
 
 
 @pytest.mark.parametrize(("seeds", "tolerance"), [(20, 1e-12), (25, 0.005)])
 def test_the_log_rank_p_value_with_one_event_time_is_fishers_exact_test(seeds: int, tolerance: float) -> None:
     ours, theirs = ([RoundsToTarget(10, censored=seed >= count) for seed in range(seeds)] for count in (14, 8))
     expected = fisher_exact([[14, seeds - 14], [8, seeds - 8]]).pvalue
-    assert log_rank(ours, theirs) == pytest.approx(expected, abs=tolerance)
+    assert log_rank_p_value(ours, theirs) == pytest.approx(expected, abs=tolerance)
 
 
 def test_identical_rounds_to_target_have_p_value_one() -> None:
-    assert log_rank([RoundsToTarget(5), RoundsToTarget(5)], [RoundsToTarget(5), RoundsToTarget(5)]) == 1.0
+    assert log_rank_p_value([RoundsToTarget(5), RoundsToTarget(5)], [RoundsToTarget(5), RoundsToTarget(5)]) == 1.0
 
 
 def test_log_rank_needs_two_seeds_and_overlapping_rounds() -> None:
-    assert isnan(log_rank([RoundsToTarget(5)], [RoundsToTarget(6)]))
-    assert isnan(log_rank([RoundsToTarget(8, censored=True)] * 5, [RoundsToTarget(20)] * 5))
+    assert isnan(log_rank_p_value([RoundsToTarget(5)], [RoundsToTarget(6)]))
+    assert isnan(log_rank_p_value([RoundsToTarget(8, censored=True)] * 5, [RoundsToTarget(20)] * 5))
 
 
 def test_median_is_the_round_by_which_half_reach_the_target() -> None:
@@ -193,12 +193,16 @@ def test_finished_seed_stays_in_the_mean_unless_non_finite() -> None:
     found = compute_band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
     assert found.count.tolist() == [3, 2, 2]
     assert found.mean.tolist() == [3.0, 1.5, 3.0]
-    assert compute_band([long, short], ended=False).count.tolist() == [2, 2, 1]  # one that goes on is not there yet
+    assert compute_band([long, short], is_finished=False).count.tolist() == [
+        2,
+        2,
+        1,
+    ]  # one that goes on is not there yet
 
 
 def test_long_curve_is_downsampled_to_bin_means() -> None:
     rounds = np.arange(1, 1001)
-    found = compute_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], places=10)
+    found = compute_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], max_points=10)
     assert len(found.rounds) == 10
     assert found.rounds[0] == pytest.approx(50.5)
     assert found.mean == pytest.approx(found.rounds + 1.0)

@@ -18,7 +18,7 @@ from fedsim.analysis.comparison import ComparedRun, Comparison, build_tables
 from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import paired_difference
-from fedsim.analysis.paper_figure import COLUMN, TEXT, render_vector_figure
+from fedsim.analysis.paper_figure import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
 from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, find_significant_winner
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
@@ -95,8 +95,8 @@ def test_initial_model_is_excluded_from_the_last_evaluations(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("metric", ["update_variance", "probe_variance.fedvarp", "probe_bias2.mifa"])
 def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: str, tmp_path: Path) -> None:
-    found = replace(compared(tmp_path, CLEAR, metric=metric), also=(metric,))
-    assert [measure.per_round for measure in found.measures] == [True]
+    found = replace(compared(tmp_path, CLEAR, metric=metric), extra_metrics=(metric,))
+    assert [measure.is_mean_over_rounds for measure in found.measures] == [True]
 
 
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def panels(count: int = 1) -> list[Panel | ForestPlot]:
     ]
 
 
-@pytest.mark.parametrize(("count", "width"), [(1, COLUMN), (3, COLUMN), (4, TEXT)])
+@pytest.mark.parametrize(("count", "width"), [(1, COLUMN_WIDTH), (3, COLUMN_WIDTH), (4, TEXT_WIDTH)])
 def test_a_figure_is_as_wide_as_a_column_or_as_the_text(count: int, width: float) -> None:
     box = re.search(rb"/MediaBox \[ 0 0 ([0-9.]+) ", render_vector_figure("x", panels(count), "pdf"))
     assert box is not None

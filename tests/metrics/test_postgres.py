@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import make_url
 
 from fedsim.core import ScenarioError
-from fedsim.metrics.spool import SPOOL
+from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.store import engines
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
@@ -112,9 +112,9 @@ def test_a_missing_driver_stops_a_new_run_but_not_a_resumed_one(
 ) -> None:
     monkeypatch.setattr(engines, "find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"^metrics\.store: .*psycopg"):
-        DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL)
+        DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL_FILE)
     (tmp_path / "rounds.csv").touch()
-    sink = DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL)
+    sink = DatabaseSink(f"postgresql://me@{closed_address}/lab", tmp_path / SPOOL_FILE)
     sink.write([started()])
     sink.close()
-    assert (tmp_path / SPOOL).exists()
+    assert (tmp_path / SPOOL_FILE).exists()

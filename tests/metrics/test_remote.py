@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Event, MetricsConfig, RoundDone
-from fedsim.metrics.event_json import from_plain, to_json
+from fedsim.metrics.event_json import event_from_dict, to_json
 from fedsim.metrics.sinks import remote
 from fedsim.metrics.sinks.remote import HttpSink, parse_address, split_into_batches
 from tests.metrics.conftest import done, started
@@ -45,7 +45,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         elif self.server.invalid_text and self.server.invalid_text.encode() in body:
             status = 422
         else:
-            self.server.received += [from_plain(one) for one in json.loads(body)]
+            self.server.received += [event_from_dict(one) for one in json.loads(body)]
             if self.server.responses_to_drop:
                 self.server.responses_to_drop -= 1
                 self.close_connection = True
@@ -72,7 +72,7 @@ def service() -> Iterator[Service]:
 @pytest.fixture
 def spool(tmp_path: Path) -> Path:
     (tmp_path / "runs" / "one").mkdir(parents=True)
-    return tmp_path / "runs" / "one" / remote.SPOOL
+    return tmp_path / "runs" / "one" / remote.SERVICE_SPOOL_FILE
 
 
 def url(service: Service) -> str:
@@ -135,7 +135,7 @@ def test_next_run_delivers_the_spool_of_a_killed_run(service: Service, spool: Pa
     service.refuse = 1
     killed.write([started("dead"), done(1, "dead")])
     killed._spool.close()  # as the system does when a process dies
-    other = tmp_path / "runs" / "two" / remote.SPOOL
+    other = tmp_path / "runs" / "two" / remote.SERVICE_SPOOL_FILE
     other.parent.mkdir()
     sink = HttpSink(url(service), other)
     sink.write([started("new")])
@@ -150,7 +150,7 @@ def test_spools_for_another_service_are_not_delivered(
     elsewhere = HttpSink(f"http://{closed_address}", spool)
     elsewhere.write([done(1, "other")])
     elsewhere._spool.close()
-    sink = HttpSink(url(service), tmp_path / "runs" / "two" / remote.SPOOL)
+    sink = HttpSink(url(service), tmp_path / "runs" / "two" / remote.SERVICE_SPOOL_FILE)
     (tmp_path / "runs" / "two").mkdir()
     sink.write([started("new")])
     sink.close()
@@ -193,7 +193,7 @@ def test_invalid_service_address_is_rejected(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["http://lab:8080", "https://lab.example/fedsim/", "http://[::1]:8080"])
 def test_valid_service_address_is_accepted(address: str) -> None:
-    assert list(MetricsConfig(service=address).problems()) == []
+    assert list(MetricsConfig(service=address).find_problems()) == []
 
 
 def test_the_token_comes_from_the_environment(service: Service, spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,5 +214,5 @@ def test_a_token_that_cannot_be_sent_is_rejected(monkeypatch: pytest.MonkeyPatch
 
 
 def test_problems_are_reported_by_key() -> None:
-    assert [key for key, _ in MetricsConfig(service="lab").problems()] == ["service"]
-    assert [key for key, _ in MetricsConfig(token_env="X").problems()] == ["token_env"]
+    assert [key for key, _ in MetricsConfig(service="lab").find_problems()] == ["service"]
+    assert [key for key, _ in MetricsConfig(token_env="X").find_problems()] == ["token_env"]

@@ -53,7 +53,7 @@ def report(tmp_path: Path) -> Report:
 
 
 def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(report: Report) -> None:
-    assert [(group.label, sorted(group.by_seed)) for group in report.run_groups] == [
+    assert [(group.label, sorted(group.run_id_by_seed)) for group in report.run_groups] == [
         ("fedavg", [1, 2, 3]),
         ("fedstale", [1, 2, 3]),
     ]
@@ -85,8 +85,8 @@ def test_diverged_and_superseded_runs_are_excluded(tmp_path: Path) -> None:
     store.write([end, replace(again[0], wall_time=9.0), *again[1:]])  # type: ignore[call-arg]
     report = build_report(store, store.runs())
     assert report.compute_final_values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
-    assert report.not_counted == "fedavg: 1 superseded; fedstale: 1 diverged"
-    assert report.setup.rows[1] == ("not counted", "1 superseded", "1 diverged")
+    assert report.excluded_runs_note == "fedavg: 1 superseded; fedstale: 1 diverged"
+    assert report.settings_table.rows[1] == ("not counted", "1 superseded", "1 diverged")
     (panel,) = CurveFigure(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
     assert [curve.count.tolist()[-1] for curve in panel.curves.values()] == [3, 2]
     assert panel.curves["fedavg"].mean[-1] == pytest.approx(0.7)
@@ -98,7 +98,7 @@ def test_a_variance_is_a_mean_over_rounds(report: Report) -> None:
 
 
 def test_settings_table_lists_differences_first(report: Report) -> None:
-    rows = {row[0]: row[1:] for row in report.setup.rows}
+    rows = {row[0]: row[1:] for row in report.settings_table.rows}
     assert list(rows)[:2] == ["seeds", "strategy.name"]
     assert rows["strategy.name"] == ("fedavg", "fedstale")
     assert rows["client.lr"] == ("0.1", "0.1")

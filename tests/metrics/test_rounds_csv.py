@@ -8,10 +8,10 @@ from typing import Protocol
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.metrics import columns
+from fedsim.metrics import list_csv_columns
 from fedsim.metrics.rounds_csv import RoundsCsv
 
-COLUMNS = columns(["cohort_size", "train_loss", "test_loss"])
+COLUMNS = list_csv_columns(["cohort_size", "train_loss", "test_loss"])
 
 
 @pytest.fixture
@@ -60,9 +60,9 @@ def test_a_round_waits_for_its_evaluation_and_later_ones_wait_behind_it(opened: 
     file = opened()
     file.add(1, {"train_loss": 1.0}, awaits_evaluation=True)
     file.add(2, {"train_loss": 2.0})
-    assert (rows(path)[1:], file.written) == ([], 0)
+    assert (rows(path)[1:], file.last_written_round) == ([], 0)
     file.add_evaluation(1, {"test_loss": 9.0})
-    assert (rows(path)[1:], file.written) == (["1,,1.0,9.0", "2,,2.0,"], 2)
+    assert (rows(path)[1:], file.last_written_round) == (["1,,1.0,9.0", "2,,2.0,"], 2)
 
 
 def test_the_evaluation_of_the_initial_model_has_no_row(opened: Opening, path: Path) -> None:
@@ -94,9 +94,9 @@ def test_unexpected_evaluation_is_rejected(opened: Opening, path: Path) -> None:
 def test_truncate_keeps_rounds_up_to_the_checkpoint(opened: Opening, path: Path) -> None:
     opened(4).close()
     file = opened()
-    assert file.written == 4
+    assert file.last_written_round == 4
     file.truncate(2)
-    assert (file.written, len(rows(path))) == (2, 3)
+    assert (file.last_written_round, len(rows(path))) == (2, 3)
     file.add(3, {"train_loss": 0.5})
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,", "3,,0.5,"]
 
@@ -125,7 +125,7 @@ def test_incomplete_or_invalid_last_row_is_dropped(opened: Opening, path: Path, 
     opened(2).close()
     with path.open("a") as file:
         file.write(tail)
-    assert opened().written == 2
+    assert opened().last_written_round == 2
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,"]
 
 
@@ -137,7 +137,7 @@ def test_new_columns_after_resume_are_empty_in_old_rows(opened: Opening, path: P
 
 def test_full_disk_raises_disk_error() -> None:
     file = RoundsCsv.__new__(RoundsCsv)
-    file._path, file._columns, file._waiting, file.written = Path("/dev/full"), COLUMNS, {}, 0
+    file._path, file._columns, file._waiting, file.last_written_round = Path("/dev/full"), COLUMNS, {}, 0
     file._size = 0
     file._file = open("/dev/full", "ab", buffering=0)  # noqa: SIM115
     with pytest.raises(DiskError, match=r"/dev/full: .*No space left on device.*\d+ bytes"):

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from fedsim.metrics import Event, Notice, RolledBack, RoundDone, RunEnded
 from fedsim.metrics.event_json import from_json, to_json
-from fedsim.metrics.spool import CHUNK, Spool
+from fedsim.metrics.spool import EVENTS_PER_TRANSACTION, Spool
 from fedsim.store.database import Store
 from fedsim.store.sink import deliver_spool
 from tests.metrics.conftest import done, started
@@ -27,7 +27,7 @@ def spool(tmp_path: Path) -> Iterator[Spool]:
 
 
 def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> None:
-    events = [started(), *(done(r) for r in range(1, 2 * CHUNK + 10))]
+    events = [started(), *(done(r) for r in range(1, 2 * EVENTS_PER_TRANSACTION + 10))]
     spool.append(events[:3])
     spool.append(events[3:])
     found: list[Event] = []
@@ -44,7 +44,7 @@ def test_spool_without_a_file_is_empty(spool: Spool) -> None:
 
 
 def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
-    spool.append([done(r) for r in range(1, CHUNK + 3)])
+    spool.append([done(r) for r in range(1, EVENTS_PER_TRANSACTION + 3)])
     found: list[Event] = []
 
     def refuse_the_second(events: Sequence[Event]) -> None:
@@ -55,7 +55,9 @@ def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
     with pytest.raises(sqlite3.OperationalError):
         spool.deliver(refuse_the_second)
     assert spool.deliver(found.extend) == 2
-    assert [event.round for event in found if isinstance(event, RoundDone)] == list(range(1, CHUNK + 3))
+    assert [event.round for event in found if isinstance(event, RoundDone)] == list(
+        range(1, EVENTS_PER_TRANSACTION + 3)
+    )
 
 
 def test_another_process_delivers_an_abandoned_spool(spool: Spool) -> None:

@@ -4,8 +4,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.core.sums import NOTHING, add, add_exactly
-from fedsim.engine.round.measure import update_variance
+from fedsim.core.sums import NO_STATISTICS, add_statistics, sum_statistics_exactly
+from fedsim.engine.round.measure import compute_update_variance
 
 # Integers of this size add without rounding, so the properties hold exactly.
 exact = st.dictionaries(st.sampled_from("abc"), st.integers(-(2**40), 2**40).map(float))
@@ -14,23 +14,23 @@ any_floats = st.dictionaries(st.sampled_from("abc"), st.floats(allow_nan=False, 
 
 @given(exact, exact, exact)
 def test_addition_is_associative(a: dict[str, float], b: dict[str, float], c: dict[str, float]) -> None:
-    assert add(add(a, b), c) == add(a, add(b, c))
+    assert add_statistics(add_statistics(a, b), c) == add_statistics(a, add_statistics(b, c))
 
 
 @given(any_floats, any_floats)
 def test_addition_is_commutative(a: dict[str, float], b: dict[str, float]) -> None:
-    assert add(a, b) == add(b, a)
+    assert add_statistics(a, b) == add_statistics(b, a)
 
 
 @given(any_floats)
 def test_empty_statistics_are_the_identity(a: dict[str, float]) -> None:
-    assert add(a, NOTHING) == a == add(NOTHING, a)
+    assert add_statistics(a, NO_STATISTICS) == a == add_statistics(NO_STATISTICS, a)
 
 
 @given(any_floats, any_floats)
 def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -> None:
     before = dict(a), dict(b)
-    add(a, b)
+    add_statistics(a, b)
     assert (a, b) == before
 
 
@@ -38,26 +38,26 @@ def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -
 def test_exact_sum_does_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
     shuffled = list(parts)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert add_exactly(shuffled) == add_exactly(parts)
+    assert sum_statistics_exactly(shuffled) == sum_statistics_exactly(parts)
 
 
 @given(st.integers(1, 8), st.integers(1, 6), st.integers(0, 2**32 - 1))
 def test_the_variance_is_the_mean_squared_distance_to_the_mean(n: int, d: int, seed: int) -> None:
     deltas = np.random.default_rng(seed).normal(size=(n, d))
     expected = ((deltas - deltas.mean(0)) ** 2).sum() / n
-    found = update_variance(n, float((deltas**2).sum()), deltas.mean(0))
+    found = compute_update_variance(n, float((deltas**2).sum()), deltas.mean(0))
     np.testing.assert_allclose(found, expected, rtol=1e-12, atol=1e-14 * (deltas**2).sum())
 
 
 @given(st.integers(1, 50), st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=5))
 def test_equal_updates_have_no_variance_and_never_a_negative_one(n: int, delta: list[float]) -> None:
     deltas = np.tile(np.array(delta), (n, 1))
-    assert update_variance(n, float((deltas**2).sum()), deltas.sum(0) / n) == 0.0
+    assert compute_update_variance(n, float((deltas**2).sum()), deltas.sum(0) / n) == 0.0
 
 
 def test_an_empty_cohort_has_no_variance() -> None:
-    assert update_variance(0, 0.0, np.zeros(3)) == 0.0
+    assert compute_update_variance(0, 0.0, np.zeros(3)) == 0.0
 
 
 def test_diverged_cohort_has_nan_variance() -> None:
-    assert np.isnan(update_variance(2, np.inf, np.array([np.inf])))
+    assert np.isnan(compute_update_variance(2, np.inf, np.array([np.inf])))

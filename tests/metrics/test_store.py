@@ -11,7 +11,7 @@ from sqlalchemy.exc import DatabaseError, OperationalError
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Notice, RolledBack, RoundDone, RunEnded
-from fedsim.metrics.address import hide_password, parse
+from fedsim.metrics.address import hide_password, parse_store_address
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 from tests.metrics.conftest import done, started
@@ -189,18 +189,21 @@ def test_full_database_keeps_its_rows(tmp_path: Path) -> None:
 )
 def test_invalid_store_address_is_rejected(given: str, words: str) -> None:
     with pytest.raises(ScenarioError, match=words):
-        parse(given)
+        parse_store_address(given)
 
 
 def test_relative_files_start_in_the_working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert {hide_password(parse(form)) for form in ("runs/x.db", "sqlite:///runs/x.db")} == {
+    assert {hide_password(parse_store_address(form)) for form in ("runs/x.db", "sqlite:///runs/x.db")} == {
         str(tmp_path / "runs/x.db")
     }
 
 
 def test_a_password_is_never_shown() -> None:
-    assert hide_password(parse("postgresql://me:secret@db:5432/fedsim")) == "postgresql://me:***@db:5432/fedsim"
+    assert (
+        hide_password(parse_store_address("postgresql://me:secret@db:5432/fedsim"))
+        == "postgresql://me:***@db:5432/fedsim"
+    )
 
 
 def test_readers_work_while_a_run_writes(tmp_path: Path) -> None:

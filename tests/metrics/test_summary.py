@@ -11,10 +11,14 @@ import pytest
 
 from fedsim.core import DiskError
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
-from fedsim.metrics.summary import REQUIRED, read_summary, write_summary
+from fedsim.metrics.summary import REQUIRED_KEYS, read_summary, write_summary
 from fedsim.system.portable import read_peak_memory
 
-SUMMARY = {**dict.fromkeys(REQUIRED, 0), "status": "completed", "final": {"test_loss": math.nan, "test_accuracy": 0.1}}
+SUMMARY = {
+    **dict.fromkeys(REQUIRED_KEYS, 0),
+    "status": "completed",
+    "final": {"test_loss": math.nan, "test_accuracy": 0.1},
+}
 
 
 def test_a_summary_is_strict_json(tmp_path: Path) -> None:
@@ -32,7 +36,7 @@ def test_a_folder_without_a_summary_has_an_empty_one(tmp_path: Path) -> None:
     assert read_summary(tmp_path) == {}
 
 
-@pytest.mark.parametrize("key", sorted(REQUIRED))
+@pytest.mark.parametrize("key", sorted(REQUIRED_KEYS))
 def test_missing_required_key_is_rejected(tmp_path: Path, key: str) -> None:
     with pytest.raises(AssertionError, match=key):
         write_summary(tmp_path / "summary.json", {k: v for k, v in SUMMARY.items() if k != key})

@@ -7,11 +7,11 @@ from sqlalchemy import inspect
 
 from fedsim.cli import main
 from fedsim.core import LockedError
-from fedsim.engine.run.folder import NOTE, SCENARIO, reopen
+from fedsim.engine.run.folder import METADATA_FILE, SCENARIO_FILE, reopen_run_folder
 from fedsim.metrics import Notice
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.tags import add, delete_run_rows, read_tags, remove
+from fedsim.store.tags import add_tag, delete_run_rows, read_tags, remove_tag
 from tests.metrics.conftest import done, started
 
 TEXT = "{{strategy: {{name: fedavg}}, seed: {seed}, client: {{lr: {lr}}}}}"
@@ -19,12 +19,12 @@ TEXT = "{{strategy: {{name: fedavg}}, seed: {seed}, client: {{lr: {lr}}}}}"
 
 def test_a_tag_keeps_its_note_until_it_is_given_another(store: Store) -> None:
     store.write([started("a"), started("b")])
-    add(store, ["a", "b"], "best", "as in the paper")
-    add(store, ["a"], "best")
+    add_tag(store, ["a", "b"], "best", "as in the paper")
+    add_tag(store, ["a"], "best")
     assert read_tags(store) == {"a": {"best": "as in the paper"}, "b": {"best": "as in the paper"}}
-    add(store, ["a"], "best", "")
-    assert remove(store, ["b"], "best") == 1
-    assert remove(store, ["b"], "best") == 0
+    add_tag(store, ["a"], "best", "")
+    assert remove_tag(store, ["b"], "best") == 1
+    assert remove_tag(store, ["b"], "best") == 0
     assert read_tags(store) == {"a": {"best": ""}}
     store.write([started("a")])
     assert read_tags(store) == {"a": {"best": ""}}
@@ -33,7 +33,7 @@ def test_a_tag_keeps_its_note_until_it_is_given_another(store: Store) -> None:
 def test_deleting_a_run_removes_only_its_rows(store: Store) -> None:
     for run in ("a", "b"):
         store.write([started(run), done(1, run), Notice(run=run, round=1, kind="x", text="y")], "0" * 16)
-        add(store, [run], "mine")
+        add_tag(store, [run], "mine")
     delete_run_rows(store, ["a"])
     with store.reading() as connection:
         for table in (schema.runs, schema.metrics, schema.notices, schema.senders, schema.tags):
@@ -51,7 +51,7 @@ def test_old_store_gains_the_tags_table(address: str) -> None:
     with Store(address, create=False) as store:
         assert read_tags(store) == {}
     with Store(address) as store:
-        add(store, ["a"], "best")
+        add_tag(store, ["a"], "best")
         assert read_tags(store) == {"a": {"best": ""}}
         with store.reading() as connection:
             now = {c["name"] for name in ("runs", "metrics") for c in inspect(connection).get_columns(name)}
@@ -68,8 +68,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ):
             folder = tmp_path / "runs" / place
             folder.mkdir(parents=True)
-            (folder / NOTE).write_text(f'{{"run": "{run}"}}')
-            (folder / SCENARIO).touch()
+            (folder / METADATA_FILE).write_text(f'{{"run": "{run}"}}')
+            (folder / SCENARIO_FILE).touch()
             text = TEXT.format(seed=k, lr=0.1 * (k + 1))
             store.write([started(run, name=name, seed=k, folder=str(folder), scenario=text, wall_time=float(k))])
     return tmp_path
@@ -136,7 +136,7 @@ def test_delete_asks_first_and_removes_folders_only_on_request(
     assert len(listed(capsys)) == 4
     assert main(["delete", "a1", "--yes"]) == 0
     assert (home / "runs/pair/one").is_dir()
-    (home / "runs/b" / NOTE).write_text('{"run": "another"}')
+    (home / "runs/b" / METADATA_FILE).write_text('{"run": "another"}')
     (home / "runs/pair/two/notes.txt").touch()
     assert main(["delete", "a2", "b1", "--yes", "--folders"]) == 0
     assert [path.name for path in (home / "runs/pair/two").iterdir()] == ["notes.txt"], "the user's own files are kept"
@@ -145,7 +145,7 @@ def test_delete_asks_first_and_removes_folders_only_on_request(
 
 
 def test_a_run_that_is_being_written_is_not_deleted(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    held = reopen(home / "runs/pair/one")
+    held = reopen_run_folder(home / "runs/pair/one")
     try:
         assert main(["delete", "toy", "--yes", "--folders"]) == LockedError.exit_code
     finally:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedsim.models.config import OwnModule
+from fedsim.models.config import CustomModel
 
 
 class Net(nn.Module):
@@ -29,14 +29,14 @@ class Net(nn.Module):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Normalised(OwnModule):
+class Normalised(CustomModel):
     """The config of a network with batch normalization and dropout."""
 
     name: Literal["normalised"] = "normalised"
     hidden: int = 12
     dropout: float = 0.3
 
-    def module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         return Net(torch.Size(input_shape).numel(), self.hidden, num_classes, self.dropout)
 
 
@@ -57,25 +57,25 @@ class Adapted(nn.Module):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LowRank(OwnModule):
+class LowRank(CustomModel):
     """The config of a frozen linear layer whose low-rank adapter is trained."""
 
     name: Literal["low-rank"] = "low-rank"
     rank: int = 2
 
-    def module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         return Adapted(torch.Size(input_shape).numel(), num_classes, self.rank)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layers(OwnModule):
+class Layers(CustomModel):
     """The config of an MLP whose activation is selected by name in `which`."""
 
     name: Literal["layers"] = "layers"
     which: str = "relu"
     hidden: int = 64
 
-    def module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    def build_module(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         features = torch.Size(input_shape).numel()
         parts: list[nn.Module] = [nn.Flatten(), nn.Linear(features, self.hidden)]
         parts.append({"relu": nn.ReLU(), "tanh": nn.Tanh(), "softmax-over-batch": nn.Softmax(dim=0)}[self.which])

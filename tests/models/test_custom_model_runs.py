@@ -18,8 +18,8 @@ from fedsim.cli import main
 from fedsim.core import CapacityError, FedsimError, ScenarioError
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules import building
-from fedsim.models.modules.files import load_file
-from fedsim.models.starting import Weights
+from fedsim.models.modules.files import load_initial_weights
+from fedsim.models.starting import WeightsFile
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.*", "ignore:.*[Ss]parse.*")
 
@@ -142,7 +142,7 @@ def test_a_module_instance_whose_copy_would_lose_shared_memory_is_rejected() -> 
 
 def loaded(module: nn.Module, tensors: dict[str, torch.Tensor]) -> nn.Module:
     save_file(tensors, "w.safetensors")
-    load_file(module, Weights(file="w.safetensors").read("."))
+    load_initial_weights(module, WeightsFile(file="w.safetensors").read("."))
     return module
 
 
@@ -174,10 +174,10 @@ def test_a_prefixed_file_that_lacks_a_tensor_names_only_that_tensor() -> None:
 
 
 def test_a_model_larger_than_the_limit_is_rejected_before_it_is_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(building, "memory_limit", lambda: (10**6, "the limit"))
-    building.build(Mlp(hidden=(100,)), (64,), 10)
+    monkeypatch.setattr(building, "find_memory_limit", lambda: (10**6, "the limit"))
+    building.build_model(Mlp(hidden=(100,)), (64,), 10)
     with pytest.raises(CapacityError, match=r"^model: "):
-        building.build(Mlp(hidden=(1000,)), (64,), 10)
+        building.build_model(Mlp(hidden=(1000,)), (64,), 10)
 
 
 def test_a_custom_model_that_cannot_be_allocated_exits_with_code_4() -> None:

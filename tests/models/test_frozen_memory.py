@@ -16,9 +16,9 @@ from fedsim.backends.host import Host
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules import frozen_memory
-from fedsim.models.modules.frozen_memory import share_frozen
+from fedsim.models.modules.frozen_memory import share_frozen_parameters
 from fedsim.scenario import load
 
 CODE = """
@@ -81,7 +81,11 @@ def base(*values):
 
 def test_only_equal_tensors_are_shared():
     first, similar, other = base(1.0, 2.0, 3.0), base(1.0, 2.0, 4.0), base(5.0, 6.0, 3.0)
-    assert [[*share_frozen(one)] for one in (first, similar, other)] == [["0", "1", "2"], ["0", "1"], ["0", "1", "2"]]
+    assert [[*share_frozen_parameters(one)] for one in (first, similar, other)] == [
+        ["0", "1", "2"],
+        ["0", "1"],
+        ["0", "1", "2"],
+    ]
     assert [a.data_ptr() == b.data_ptr() for a, b in zip(first, similar, strict=True)] == [True, True, False]
     assert [float(one[-1]) for module in (first, similar, other) for one in module] == [1, 2, 3, 1, 2, 4, 5, 6, 3]
 
@@ -92,7 +96,7 @@ def test_shared_memory_and_stale_markers_are_released(tmp_path, monkeypatch):
     markers.mkdir()
     (markers / f"0123.{os.getpid()}.0").touch()  # This descriptor is not a segment.
     module = base(8.0, 9.0)
-    share_frozen(module)
+    share_frozen_parameters(module)
     (marker,) = markers.iterdir()
     file = Path(f"/proc/self/fd/{marker.name.rpartition('.')[2]}")
     assert "fedsim-frozen" in os.readlink(file)
@@ -103,8 +107,8 @@ def test_shared_memory_and_stale_markers_are_released(tmp_path, monkeypatch):
 
 
 def test_the_driver_and_a_host_hold_one_base_in_its_own_type():
-    experiment = build(load("s.yaml"))
-    host = Host(experiment.host_plan(), experiment.data, [0])
+    experiment = build_experiment(load("s.yaml"))
+    host = Host(experiment.build_host_plan(), experiment.data, [0])
     modules = [one._loaded.module for one in (experiment.trainer, host.trainer)]
     modules += [one._module for one in (experiment.evaluator, host.nodes[0]._evaluator())]
     assert len({one.base.weight.data_ptr() for one in modules}) == 1
@@ -113,7 +117,7 @@ def test_the_driver_and_a_host_hold_one_base_in_its_own_type():
 
 def test_sharing_does_not_change_the_result(monkeypatch):
     shared = fedsim.run("s.yaml", out="a")
-    monkeypatch.setattr(frozen_memory, "SMALLEST_BASE", 1 << 40)
+    monkeypatch.setattr(frozen_memory, "MIN_SHARED_MODEL_BYTES", 1 << 40)
     alone = fedsim.run("s.yaml", out="b")
     assert shared.final["test_loss"] == alone.final["test_loss"]
     assert (shared.folder / "params.npz").read_bytes() == (alone.folder / "params.npz").read_bytes()
@@ -121,7 +125,7 @@ def test_sharing_does_not_change_the_result(monkeypatch):
 
 @pytest.mark.slow
 def test_hosts_map_the_drivers_base_and_custom_work_cannot_change_it(quick_hosts):
-    experiment = build(load("s.yaml"))
+    experiment = build_experiment(load("s.yaml"))
     held = [os.fstat(one._file).st_ino for one in frozen_memory._segments]
     run = fedsim.run("s.yaml", client__work="./net.py:Overwrite", engine={"kind": "processes", "hosts": 2})
     values = run.rounds.groupby("metric").value
@@ -157,22 +161,27 @@ def test_tensors_that_do_not_grow_with_the_batch_are_not_counted():
 
 def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_release():
     scenario = load("s.yaml", ["model.name=./net.py:Wide"])
-    new = build(scenario)
+    new = build_experiment(scenario)
     with accepting_stored_input(old_release=True):
-        old = build(scenario)
-    assert (new.evaluator.batch_size, new.trainer.plan.lane) == (42, 5)
-    assert (old.evaluator.batch_size, old.trainer.plan.lane) == (512, 4096)
+        old = build_experiment(scenario)
+    assert (new.evaluator.batch_size, new.trainer.kernel_choice.lane_size) == (42, 5)
+    assert (old.evaluator.batch_size, old.trainer.kernel_choice.lane_size) == (512, 4096)
     for experiment in (new, old):
-        host = Host(experiment.host_plan(), experiment.data, [0])
-        assert host.trainer.plan == experiment.trainer.plan
+        host = Host(experiment.build_host_plan(), experiment.data, [0])
+        assert host.trainer.kernel_choice == experiment.trainer.kernel_choice
         assert host.nodes[0]._evaluator().batch_size == experiment.evaluator.batch_size
 
 
 def test_the_batch_size_is_used_and_changes_only_rounding():
     scenario = load("s.yaml", ["model.name=linear", "evaluate.clients=all"])
-    usual, small = build(scenario), build(replace(scenario, evaluate=replace(scenario.evaluate, batch_size=7)))
+    usual, small = (
+        build_experiment(scenario),
+        build_experiment(replace(scenario, evaluate=replace(scenario.evaluate, batch_size=7))),
+    )
     params, rows = usual.trainer.create_initial_model(), []
     small.evaluator._module.register_forward_pre_hook(lambda _, given: rows.append(len(given[0])))
     assert small.evaluator.evaluate(params) == pytest.approx(usual.evaluator.evaluate(params), rel=1e-6)
-    np.testing.assert_array_equal(small.judge.clients.evaluate(params), usual.judge.clients.evaluate(params))
+    np.testing.assert_array_equal(
+        small.client_evaluation.evaluator.evaluate(params), usual.client_evaluation.evaluator.evaluate(params)
+    )
     assert max(rows) == 7

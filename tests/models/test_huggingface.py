@@ -251,16 +251,16 @@ def test_labels_that_equal_the_inputs_are_shifted_as_in_transformers(models, row
 
 
 def test_long_rows_are_cut_and_keep_their_response(models, rows, caplog):
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
     from fedsim.scenario import from_dict
 
     scenario = create_scenario(models("gpt2"), ANSWER | {"max_length": 4}, lora={})
-    data = build(from_dict(scenario)).data
+    data = build_experiment(from_dict(scenario)).data
     assert data.target_shape == (4,)
     assert data.num_classes == VOCABULARY
     assert ((data.y >= 0).sum(1) >= 2).all()
     assert "data.max_length" in caplog.text
-    classified = build(from_dict(create_scenario(models("bert"), CLASSIFY | {"max_length": 4}))).data
+    classified = build_experiment(from_dict(create_scenario(models("bert"), CLASSIFY | {"max_length": 4}))).data
     assert (classified.x[:, 0] == 2).all()
     assert (classified.x[:, 3] == 3).all()  # [SEP] still ends the row.
 

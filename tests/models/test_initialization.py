@@ -15,7 +15,7 @@ from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, build_layout
+from fedsim.models.modules.building import build_layout, build_model
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 
@@ -23,8 +23,8 @@ LARGE = Mlp(hidden=(300, 100))
 
 
 def tensors(config: Model, shape: tuple[int, ...] = (400,), seed: int = 1) -> dict[str, np.ndarray]:
-    layout = build_layout(build(config, shape, 10))
-    return layout.views(config.start(layout, seed))
+    layout = build_layout(build_model(config, shape, 10))
+    return layout.split_into_views(config.create_initial_parameters(layout, seed))
 
 
 def test_glorot_weights_are_uniform_with_the_variance_of_the_paper_and_biases_zero() -> None:
@@ -81,7 +81,10 @@ def test_kaiming_hidden_uses_the_torch_scheme_for_the_last_layer() -> None:
 
 def test_kaiming_hidden_treats_only_the_last_matrix_as_the_output() -> None:
     layout = Layout(("w1", "w2"), ((30, 20), (5, 30)))
-    found, kaiming = (layout.views(Linear(init=scheme).start(layout, 1)) for scheme in ("kaiming_hidden", "kaiming"))
+    found, kaiming = (
+        layout.split_into_views(Linear(init=scheme).create_initial_parameters(layout, 1))
+        for scheme in ("kaiming_hidden", "kaiming")
+    )
     assert [name for name in found if (found[name] != kaiming[name]).any()] == ["w2"]
 
 
@@ -89,7 +92,7 @@ def test_schemes_draw_all_matrices_and_keep_scales() -> None:
     layout = Layout(("w1", "scale", "rnn.weight_hh_l0", "rnn.bias_hh_l0"), ((30, 20), (3,), (60, 20), (60,)))
     own = np.full(layout.size, 0.25, np.float32)
     for scheme in ("glorot", "torch", "kaiming", "caffe_xavier"):
-        found = layout.views(Linear(init=scheme).start(layout, 1, own=own))
+        found = layout.split_into_views(Linear(init=scheme).create_initial_parameters(layout, 1, module_values=own))
         assert found["w1"].std() > 0.1
         assert found["rnn.weight_hh_l0"].std() > 0.1
         assert found["rnn.bias_hh_l0"].any() == (scheme == "torch")
@@ -97,8 +100,10 @@ def test_schemes_draw_all_matrices_and_keep_scales() -> None:
 
 
 def test_glorot_is_also_called_xavier() -> None:
-    layout = build_layout(build(Linear(), (9,), 4))
-    assert np.array_equal(Linear(init="xavier").start(layout, 1), Linear().start(layout, 1))
+    layout = build_layout(build_model(Linear(), (9,), 4))
+    assert np.array_equal(
+        Linear(init="xavier").create_initial_parameters(layout, 1), Linear().create_initial_parameters(layout, 1)
+    )
 
 
 def test_normalization_starts_as_the_identity() -> None:
@@ -110,23 +115,27 @@ def test_normalization_starts_as_the_identity() -> None:
 
 
 def test_initial_parameters_depend_only_on_seed_and_node() -> None:
-    layout = build_layout(build(Linear(), (9,), 4))
-    first = Linear().start(layout, 1, 5)
+    layout = build_layout(build_model(Linear(), (9,), 4))
+    first = Linear().create_initial_parameters(layout, 1, 5)
     torch.manual_seed(99)
     np.random.default_rng().random()
-    assert np.array_equal(first, Linear().start(layout, 1, 5))
+    assert np.array_equal(first, Linear().create_initial_parameters(layout, 1, 5))
     assert first.dtype == np.float32
-    for other in (Linear().start(layout, 2, 5), Linear().start(layout, 1, 6), Linear().start(layout, 1)):
+    for other in (
+        Linear().create_initial_parameters(layout, 2, 5),
+        Linear().create_initial_parameters(layout, 1, 6),
+        Linear().create_initial_parameters(layout, 1),
+    ):
         assert not np.array_equal(first, other)
 
 
 def test_a_point_starts_at_init() -> None:
     layout = Layout(("point",), ((2,),))
-    assert Point(init=(4.0, -0.5)).start(layout, 1).tolist() == [4.0, -0.5]
-    assert Point(init=((1.0, 2.0), (3.0, 4.0))).start(layout, 1, 1).tolist() == [3.0, 4.0]
+    assert Point(init=(4.0, -0.5)).create_initial_parameters(layout, 1).tolist() == [4.0, -0.5]
+    assert Point(init=((1.0, 2.0), (3.0, 4.0))).create_initial_parameters(layout, 1, 1).tolist() == [3.0, 4.0]
 
 
 @pytest.mark.parametrize(("numbers", "message"), [((), "for gossip"), ((2,), "model.init: node 2 ")])
 def test_per_node_init_requires_a_listed_node(numbers: tuple[int, ...], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
-        Point(init=((1.0,), (3.0,))).start(Layout(("point",), ((1,),)), 1, *numbers)
+        Point(init=((1.0,), (3.0,))).create_initial_parameters(Layout(("point",), ((1,),)), 1, *numbers)

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from fedsim.core import ScenarioError
-from fedsim.models import Model, catalogue
+from fedsim.models import Model, get_catalog
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, build_layout
+from fedsim.models.modules.building import build_layout, build_model
 from fedsim.models.modules.pooling import pool_and_relu
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
@@ -41,7 +41,7 @@ MCMAHAN = Cnn(channels=(32, 64), kernel=5, dense=(512,))
 def test_a_model_has_the_published_number_of_parameters_and_one_logit_per_class(
     config: Model, shape: tuple[int, ...], size: int
 ) -> None:
-    module = build(config, shape, 10)
+    module = build_model(config, shape, 10)
     assert build_layout(module).size == size
     assert module(torch.zeros(3, *shape)).shape == (3, 10)
 
@@ -49,12 +49,12 @@ def test_a_model_has_the_published_number_of_parameters_and_one_logit_per_class(
 @pytest.mark.parametrize("config", [Linear(), LeNet(), Cnn(), ResNet18()], ids=lambda config: config.name)
 def test_building_a_model_leaves_the_global_generator_alone(config: Model) -> None:
     before = torch.get_rng_state()
-    build(config, (1, 16, 16), 10)
+    build_model(config, (1, 16, 16), 10)
     assert torch.equal(torch.get_rng_state(), before)
 
 
 def test_a_built_model_is_zero_until_parameters_are_loaded() -> None:
-    assert all((parameter == 0).all() for parameter in build(Cnn(), (1, 8, 8), 10).parameters())
+    assert all((parameter == 0).all() for parameter in build_model(Cnn(), (1, 8, 8), 10).parameters())
 
 
 @pytest.mark.parametrize(
@@ -70,16 +70,16 @@ def test_a_built_model_is_zero_until_parameters_are_loaded() -> None:
 )
 def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tuple[int, ...], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
-        build(config, shape, 10)
+        build_model(config, shape, 10)
 
 
 def test_buffers_follow_parameters_unless_frozen() -> None:
     module = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
     found = build_layout(module)
-    assert (found.size, found.total, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
+    assert (found.size, found.total_size, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
     assert found.buffers.names == ("1.running_mean", "1.running_var", "1.num_batches_tracked")
     assert build_layout(module, "local").nbytes == 4 * 15
-    assert build_layout(module, "frozen").total == 15
+    assert build_layout(module, "frozen").total_size == 15
 
 
 def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:
@@ -91,7 +91,7 @@ def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:
 
 
 def test_every_model_is_listed_by_name_and_has_a_docstring() -> None:
-    for word, config in catalogue().items():
+    for word, config in get_catalog().items():
         assert config.__dataclass_fields__["name"].default == word
         assert config.__doc__ is not None
         assert config.__doc__.splitlines()[0].endswith(".")
@@ -109,7 +109,7 @@ def test_every_model_is_listed_by_name_and_has_a_docstring() -> None:
     ids=str,
 )
 def test_invalid_options_are_reported_at_their_key(config: Cnn | ResNet18 | Point, key: str) -> None:
-    assert [found for found, _ in config.problems()] == [key]
+    assert [found for found, _ in config.find_problems()] == [key]
 
 
 def test_configs_load_no_torch() -> None:

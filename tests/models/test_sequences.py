@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.core import Examples, LocalWork, ScenarioError
+from fedsim.core import Examples, LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
-from fedsim.engine.experiment.assembly import build as assemble
+from fedsim.engine.experiment.assembly import build_experiment as assemble
 from fedsim.models.embedding_gru import EmbeddingGru
-from fedsim.models.modules.building import build, build_layout
+from fedsim.models.modules.building import build_layout, build_model
 from fedsim.models.sequences import SequenceModel
 from fedsim.models.transformer_tiny import TransformerTiny
 from fedsim.scenario import from_dict
@@ -23,8 +23,8 @@ MODELS = [EmbeddingGru(embedding=3, hidden=5), TransformerTiny(width=8, heads=2,
 
 
 def filled(config: SequenceModel, length: int = 6, classes: int = 7) -> torch.nn.Module:
-    module = build(config, (length,), classes)
-    start = config.start(build_layout(module), 3)
+    module = build_model(config, (length,), classes)
+    start = config.create_initial_parameters(build_layout(module), 3)
     assert start is not None
     torch.nn.utils.vector_to_parameters(torch.from_numpy(start), module.parameters())
     return module
@@ -52,7 +52,7 @@ def test_no_output_depends_on_a_later_token(config: SequenceModel) -> None:
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
 def test_batched_training_equals_sequential_training(config: SequenceModel) -> None:
-    data, work = rows_of_tokens(), LocalWork(batch_size=2, lr=0.1, lane=1, local_epochs=1)
+    data, work = rows_of_tokens(), LocalTrainingConfig(batch_size=2, lr=0.1, lane=1, local_epochs=1)
     everyone = np.arange(3)
     assert_close(train(config, replace(work, lane=3), data, everyone), train(config, work, data, everyone))
 
@@ -70,7 +70,7 @@ def test_the_gates_are_those_of_pytorch() -> None:
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
 def test_inputs_that_are_not_sequences_are_rejected(config: SequenceModel) -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*token"):
-        build(config, (1, 8, 8), 10)
+        build_model(config, (1, 8, 8), 10)
 
 
 def test_a_token_that_the_model_does_not_know_is_rejected_before_a_round() -> None:
@@ -81,4 +81,4 @@ def test_a_token_that_the_model_does_not_know_is_rejected_before_a_round() -> No
 
 
 def test_heads_divide_the_width() -> None:
-    assert {key for key, _ in TransformerTiny(width=10, heads=4).problems()} == {"heads"}
+    assert {key for key, _ in TransformerTiny(width=10, heads=4).find_problems()} == {"heads"}

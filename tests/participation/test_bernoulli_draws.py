@@ -16,23 +16,23 @@ def test_thresholds_represent_probability_exactly() -> None:
 
 def test_probabilities_zero_and_one_are_exact() -> None:
     extremes = RoundUniforms((1, "test", 1), np.array([0, 1, 2**31, 2**32 - 1], dtype=np.uint32))
-    assert extremes.below(BernoulliThresholds.from_probabilities(1.0)).all()
-    assert not extremes.below(BernoulliThresholds.from_probabilities(0.0)).any()
+    assert extremes.is_below(BernoulliThresholds.from_probabilities(1.0)).all()
+    assert not extremes.is_below(BernoulliThresholds.from_probabilities(0.0)).any()
 
 
 def test_ties_at_threshold_use_additional_random_bits() -> None:
     tied = RoundUniforms((1, "test", 1), np.full(10_000, 7, dtype=np.uint32))
-    successes = tied.below(BernoulliThresholds.from_probabilities((7 + 0.3) / 2**32))
+    successes = tied.is_below(BernoulliThresholds.from_probabilities((7 + 0.3) / 2**32))
     assert abs(successes.sum() - 3000) < 5 * np.sqrt(10_000 * 0.21)
     assert (
-        tied.below(BernoulliThresholds.from_probabilities(np.full(10_000, (7 + 0.3) / 2**32))).tolist()
+        tied.is_below(BernoulliThresholds.from_probabilities(np.full(10_000, (7 + 0.3) / 2**32))).tolist()
         == successes.tolist()
     )
 
 
 def test_probability_below_32_bit_resolution_is_preserved() -> None:
     smallest = RoundUniforms((1, "test", 1), np.zeros(10_000, dtype=np.uint32))
-    assert abs(smallest.below(BernoulliThresholds.from_probabilities(0.5 * 2.0**-32)).sum() - 5000) < 5 * 50
+    assert abs(smallest.is_below(BernoulliThresholds.from_probabilities(0.5 * 2.0**-32)).sum() - 5000) < 5 * 50
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 100])

@@ -13,18 +13,18 @@ CLIENTS = np.arange(20_000)
 
 
 def test_no_fault_is_the_default() -> None:
-    assert not any(mask.any() for mask in Faults().events(1, 1, CLIENTS).values())
+    assert not any(mask.any() for mask in Faults().draw_faults(1, 1, CLIENTS).values())
 
 
 def test_crash_takes_precedence_over_other_faults() -> None:
-    events = Faults(crash=1.0, message_loss=1.0, nan=1.0).events(1, 1, CLIENTS)
+    events = Faults(crash=1.0, message_loss=1.0, nan=1.0).draw_faults(1, 1, CLIENTS)
     assert events["crash"].all()
     assert not events["message_loss"].any()
     assert not events["nan"].any()
 
 
 def test_faults_have_their_probabilities_and_exclude_each_other() -> None:
-    events = Faults(crash=0.1, message_loss=0.2, nan=0.3).events(5, 3, CLIENTS)
+    events = Faults(crash=0.1, message_loss=0.2, nan=0.3).draw_faults(5, 3, CLIENTS)
     expected = {"crash": 0.1, "message_loss": 0.9 * 0.2, "nan": 0.9 * 0.8 * 0.3}
     for kind in FAULTS:
         probability = expected[kind]
@@ -35,22 +35,22 @@ def test_faults_have_their_probabilities_and_exclude_each_other() -> None:
 
 def test_client_fault_is_independent_of_other_participants() -> None:
     faults = Faults(crash=0.3, nan=0.3)
-    everyone, some = faults.events(1, 9, CLIENTS), np.array([3, 77, 1234])
-    for kind, mask in faults.events(1, 9, some).items():
+    everyone, some = faults.draw_faults(1, 9, CLIENTS), np.array([3, 77, 1234])
+    for kind, mask in faults.draw_faults(1, 9, some).items():
         assert mask.tolist() == everyone[kind][some].tolist()
 
 
 def test_faults_are_independent_across_rounds_and_seeds() -> None:
     faults = Faults(crash=0.5)
-    first = faults.events(1, 1, CLIENTS)["crash"]
+    first = faults.draw_faults(1, 1, CLIENTS)["crash"]
     for seed, round in ((1, 2), (2, 1)):
-        other = faults.events(seed, round, CLIENTS)["crash"]
+        other = faults.draw_faults(seed, round, CLIENTS)["crash"]
         assert abs((first & other).sum() - 5000) < 5 * np.sqrt(20_000 * 0.25 * 0.75)
 
 
 def test_enabling_one_fault_keeps_draws_of_other_faults() -> None:
-    alone = Faults(nan=0.2).events(1, 1, CLIENTS)["nan"]
-    beside = Faults(crash=0.1, nan=0.2).events(1, 1, CLIENTS)
+    alone = Faults(nan=0.2).draw_faults(1, 1, CLIENTS)["nan"]
+    beside = Faults(crash=0.1, nan=0.2).draw_faults(1, 1, CLIENTS)
     assert beside["nan"].tolist() == (alone & ~beside["crash"]).tolist()
 
 

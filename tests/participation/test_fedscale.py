@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.devices import Devices
 from fedsim.participation.fit import read_trace_availability
 from fedsim.participation.processes.trace import Trace
@@ -21,7 +21,7 @@ CAPACITY = {1: {"computation": 5.0, "communication": 8.0}, 2: {"computation": np
 
 def build_trace_process(folder: Path, content: Any, clients: int = 2, **options: Any) -> Any:
     (folder / "trace").write_bytes(content if isinstance(content, bytes) else pickle.dumps(content))
-    return Trace(file="trace", round_s=5, **options).process(World(1, clients, folder=str(folder)))
+    return Trace(file="trace", round_s=5, **options).process(EnvironmentInfo(1, clients, folder=str(folder)))
 
 
 def is_active_in_fedscale(now: float, trace: dict[str, Any]) -> bool:
@@ -41,7 +41,7 @@ def test_availability_matches_fedscale_with_per_device_cycles(tmp_path: Path) ->
 def test_capacity_file_is_converted_to_speeds(tmp_path: Path) -> None:
     """3 x 5 ms x 20 examples are 0.3 s a step; 8 kbit/s are 1,024 bytes/s."""
     (tmp_path / "capacity").write_bytes(pickle.dumps(CAPACITY))
-    clock = Devices(file="capacity", batch_size=20).clock(World(1, 3, folder=str(tmp_path)))
+    clock = Devices(file="capacity", batch_size=20).build_clock(EnvironmentInfo(1, 3, folder=str(tmp_path)))
     assert clock.steps_per_s == pytest.approx([1 / 0.3, 1 / 0.6, 1 / 0.3], rel=1e-12)
     assert clock.up_bytes_per_s.tolist() == clock.down_bytes_per_s.tolist() == [1024, 2048, 1024]
 
@@ -79,6 +79,6 @@ def test_invalid_trace_files_are_rejected(tmp_path: Path, content: Any, expected
 def test_invalid_capacity_settings_are_rejected(tmp_path: Path, devices: Devices, expected_text: str) -> None:
     (tmp_path / "capacity").write_bytes(pickle.dumps(CAPACITY))
     (tmp_path / "trace").write_bytes(pickle.dumps(BEHAVIOR))
-    result = [f"{key}: {text}" for key, text in devices.problems_in(World(0, 2, folder=str(tmp_path)))]
+    result = [f"{key}: {text}" for key, text in devices.find_problems_in(EnvironmentInfo(0, 2, folder=str(tmp_path)))]
     assert result
     assert all(expected_text in line for line in result)

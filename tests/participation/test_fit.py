@@ -10,10 +10,10 @@ from typer import Typer
 from typer.testing import CliRunner
 
 from fedsim.cli.scenario.participation import participation
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.config import Participation
 from fedsim.participation.fit import (
-    Presence,
+    AvailabilityMatrix,
     fit_cyclic,
     fit_markov,
     fit_process,
@@ -30,11 +30,11 @@ app = Typer()
 app.command()(participation)
 
 
-def generate_trace(config: Participation, clients: int = 60, rounds: int = 400) -> Presence:
-    return sample_availability(config.process(World(3, clients)), rounds)
+def generate_trace(config: Participation, clients: int = 60, rounds: int = 400) -> AvailabilityMatrix:
+    return sample_availability(config.process(EnvironmentInfo(3, clients)), rounds)
 
 
-def write(path: Path, available: Presence, round_s: int) -> str:
+def write(path: Path, available: AvailabilityMatrix, round_s: int) -> str:
     """Write an availability matrix as a trace file, with one window per client and round."""
     rows = [f"{c},{r * round_s},{(r + 1) * round_s}" for r, c in np.argwhere(available).tolist()]
     path.write_text("\n".join(["client,start_s,end_s", *rows]))

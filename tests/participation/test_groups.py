@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.distributions import LabelDirichlet
 from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -15,7 +15,9 @@ from fedsim.participation.processes.uniform import Uniform
 
 def test_groups_report_their_own_probabilities() -> None:
     seldom = Bernoulli(probabilities=0.1)
-    process = Groups(groups=(Group(share=0.5, process=Full()), Group(share=0.5, process=seldom))).process(World(1, 10))
+    process = Groups(groups=(Group(share=0.5, process=Full()), Group(share=0.5, process=seldom))).process(
+        EnvironmentInfo(1, 10)
+    )
     assert process.probabilities is not None
     assert process.probabilities.tolist() == [1.0] * 5 + [0.1] * 5
     assert all(set(range(5)) <= set(process.cohort(r).tolist()) for r in range(1, 20))
@@ -23,33 +25,33 @@ def test_groups_report_their_own_probabilities() -> None:
 
 def test_group_is_active_from_joins_at_until_leaves_at() -> None:
     config = Groups(groups=(Group(size=1, process=Full()), Group(size=2, process=Full(), joins_at=3, leaves_at=5)))
-    process = config.process(World(1, 3))
+    process = config.process(EnvironmentInfo(1, 3))
     assert [process.cohort(r).tolist() for r in range(1, 7)] == [[0], [0], [0, 1, 2], [0, 1, 2], [0], [0]]
     assert process.probabilities is None
 
 
 def test_group_process_numbers_its_clients_from_zero() -> None:
     inner = Schedule(cohorts=((0,), (1,)))
-    process = Groups(groups=(Group(size=3, process=inner), Group(process=inner))).process(World(1, 5))
+    process = Groups(groups=(Group(size=3, process=inner), Group(process=inner))).process(EnvironmentInfo(1, 5))
     assert [process.cohort(r).tolist() for r in (1, 2)] == [[0, 3], [1, 4]]
 
 
 def test_late_group_uses_global_round_numbers() -> None:
     inner = Schedule(cohorts=((0,), (1,), ()))
-    process = Groups(groups=(Group(process=inner, joins_at=2),)).process(World(1, 2))
+    process = Groups(groups=(Group(process=inner, joins_at=2),)).process(EnvironmentInfo(1, 2))
     assert [process.cohort(r).tolist() for r in (1, 2, 3, 4)] == [[], [1], [], [0]]
 
 
 def test_group_without_share_or_size_gets_remaining_clients() -> None:
     groups = (Group(share=0.25, process=Full()), Group(process=Full()), Group(share=0.1, process=Full()))
-    assert Groups(groups=groups).starts(20) == (0, 5, 18, 20)
+    assert Groups(groups=groups).compute_group_boundaries(20) == (0, 5, 18, 20)
 
 
 def test_group_process_sees_labels_of_its_own_clients() -> None:
     labels = np.array([[9, 0], [9, 0], [0, 9], [0, 9]])
     distribution = Bernoulli(probabilities=LabelDirichlet(alpha=1.0, mean=0.4, min=0.01))
     process = Groups(groups=(Group(size=2, process=distribution), Group(size=2, process=Full()))).process(
-        World(1, 4, lambda: labels)
+        EnvironmentInfo(1, 4, lambda: labels)
     )
     assert process.probabilities is not None
     assert process.probabilities[0] == process.probabilities[1]
@@ -57,7 +59,7 @@ def test_group_process_sees_labels_of_its_own_clients() -> None:
 
 def test_groups_can_be_nested() -> None:
     inner = Groups(groups=(Group(size=1, process=Schedule(cohorts=((),))), Group(process=Full())))
-    process = Groups(groups=(Group(size=3, process=inner), Group(process=Full()))).process(World(1, 4))
+    process = Groups(groups=(Group(size=3, process=inner), Group(process=Full()))).process(EnvironmentInfo(1, 4))
     assert process.cohort(1).tolist() == [1, 2, 3]
 
 
@@ -87,6 +89,6 @@ F = Full()
 )
 def test_invalid_groups_are_reported_with_key(config: Groups | AllOf, expected_text: str) -> None:
     with pytest.raises(ScenarioError) as error:
-        config.process(World(1, 10))
+        config.process(EnvironmentInfo(1, 10))
     assert "participation." in str(error.value)
     assert expected_text in str(error.value)

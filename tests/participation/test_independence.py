@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.participation import catalogue, schedule_hash
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import Beta, TwoLevel, UniformLaw
+from fedsim.participation.distributions import BetaProbabilities, TwoLevelProbabilities, UniformProbabilities
 from fedsim.participation.modulations.sine import Sine
 from fedsim.participation.modulations.staircase import Staircase
 from fedsim.participation.processes.all_of import AllOf
@@ -25,7 +25,7 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.select import Select
+from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict
 
 pytestmark = pytest.mark.slow
@@ -35,9 +35,9 @@ chances = st.floats(0.01, 1.0)
 probabilities = st.one_of(
     chances,
     st.lists(chances, min_size=N, max_size=N).map(tuple),
-    st.builds(TwoLevel, share=st.floats(0, 1), high=st.just(1.0), low=chances),
-    st.just(Beta()),
-    st.builds(UniformLaw, low=st.floats(0.01, 0.5)),
+    st.builds(TwoLevelProbabilities, share=st.floats(0, 1), high=st.just(1.0), low=chances),
+    st.just(BetaProbabilities()),
+    st.builds(UniformProbabilities, low=st.floats(0.01, 0.5)),
 )
 simple: st.SearchStrategy[Participation] = st.one_of(
     st.just(Full()),
@@ -75,7 +75,7 @@ def groups_of(process: Participation, late: int, stay: int) -> Participation:
 modifiers = st.fixed_dictionaries(
     {
         "modulate": st.sampled_from([None, Sine(period=5), Staircase(period=4)]),
-        "select": st.one_of(st.none(), st.builds(Select, size=st.integers(1, N))),
+        "select": st.one_of(st.none(), st.builds(ClientSelection, size=st.integers(1, N))),
     }
 )
 modified = st.builds(lambda config, how: replace(config, **how), simple, modifiers)
@@ -86,7 +86,7 @@ seeds = st.integers(0, 2**63 - 1)
 @given(processes, seeds, st.permutations(list(range(1, 16))))
 @settings(max_examples=30, deadline=None)
 def test_cohorts_do_not_depend_on_query_order(config: Participation, seed: int, order: list[int]) -> None:
-    world = World(seed, N)
+    world = EnvironmentInfo(seed, N)
     whole = config.process(world)
     in_order = [whole.cohort(round).tolist() for round in range(1, 16)]
     shuffled = config.process(world)
@@ -98,7 +98,7 @@ def test_cohorts_do_not_depend_on_query_order(config: Participation, seed: int, 
 @given(processes, seeds, st.integers(1, 5000))
 @settings(max_examples=30, deadline=None)
 def test_cohorts_are_ascending_distinct_int64_ids(config: Participation, seed: int, round: int) -> None:
-    cohort = config.process(World(seed, N)).cohort(round)
+    cohort = config.process(EnvironmentInfo(seed, N)).cohort(round)
     assert cohort.dtype == np.int64
     assert (np.diff(cohort) > 0).all()
     assert cohort.size == 0 or (cohort[0] >= 0 and cohort[-1] < N)
@@ -107,7 +107,7 @@ def test_cohorts_are_ascending_distinct_int64_ids(config: Participation, seed: i
 @given(processes, seeds)
 @settings(max_examples=20, deadline=None)
 def test_probabilities_are_none_or_one_number_in_range_for_each_client(config: Participation, seed: int) -> None:
-    known = config.process(World(seed, N)).probabilities
+    known = config.process(EnvironmentInfo(seed, N)).probabilities
     assert known is None or (known.shape == (N,) and bool(((known > 0) & (known <= 1)).all()))
 
 
@@ -116,10 +116,10 @@ def test_probabilities_are_none_or_one_number_in_range_for_each_client(config: P
 def test_processes_do_not_use_global_random_state(config: Participation, seed: int) -> None:
     np.random.seed(0)  # noqa: NPY002
     before = np.random.get_state()[1].tolist()  # noqa: NPY002
-    first = schedule_hash(config.process(World(seed, N)), 5)
+    first = schedule_hash(config.process(EnvironmentInfo(seed, N)), 5)
     assert np.random.get_state()[1].tolist() == before  # noqa: NPY002
     np.random.seed(1)  # noqa: NPY002
-    assert schedule_hash(config.process(World(seed, N)), 5) == first
+    assert schedule_hash(config.process(EnvironmentInfo(seed, N)), 5) == first
 
 
 @given(seeds, st.integers(1, 40), st.integers(1, 20), chances, chances, st.integers(1, 300))
@@ -131,17 +131,17 @@ def test_new_clients_change_no_other_clients_draw(
         Bernoulli(probabilities=p),
         Markov(probabilities=p, activation=activation),
         Outage(),
-        Bernoulli(probabilities=Beta()),
+        Bernoulli(probabilities=BetaProbabilities()),
     )
     for config in configs:
-        few, many = (config.process(World(seed, n)).cohort(round) for n in (clients, clients + more))
+        few, many = (config.process(EnvironmentInfo(seed, n)).cohort(round) for n in (clients, clients + more))
         assert few.tolist() == many[many < clients].tolist()
 
 
 @given(seeds, chances, chances, st.integers(1, 50))
 @settings(max_examples=20, deadline=None)
 def test_a_larger_probability_only_adds_rounds(seed: int, p: float, q: float, round: int) -> None:
-    low, high = (Bernoulli(probabilities=x).process(World(seed, N)).cohort(round) for x in sorted((p, q)))
+    low, high = (Bernoulli(probabilities=x).process(EnvironmentInfo(seed, N)).cohort(round) for x in sorted((p, q)))
     assert set(low.tolist()) <= set(high.tolist())
 
 
@@ -150,7 +150,7 @@ def test_a_larger_probability_only_adds_rounds(seed: int, p: float, q: float, ro
 def test_group_is_independent_of_other_groups(one: Participation, other: Participation, seed: int) -> None:
     def late(process: Participation) -> list[list[int]]:
         groups = Groups(groups=(Group(size=N, process=process), Group(size=N, process=Bernoulli(probabilities=0.5))))
-        whole = groups.process(World(seed, 2 * N))
+        whole = groups.process(EnvironmentInfo(seed, 2 * N))
         return [c[c >= N].tolist() for c in map(whole.cohort, range(1, 6))]
 
     assert late(one) == late(other)
@@ -158,10 +158,10 @@ def test_group_is_independent_of_other_groups(one: Participation, other: Partici
 
 def test_equal_child_processes_draw_independently() -> None:
     half = Bernoulli(probabilities=0.5)
-    world = World(1, 4000)
+    world = EnvironmentInfo(1, 4000)
     groups = Groups(groups=(Group(size=2000, process=half), Group(size=2000, process=half))).process(world).cohort(1)
     first, second = groups[groups < 2000], groups[groups >= 2000] - 2000
-    alone = half.process(World(1, 2000)).cohort(1)
+    alone = half.process(EnvironmentInfo(1, 2000)).cohort(1)
     for a, b in ((first, second), (first, alone), (second, alone)):
         assert abs(np.intersect1d(a, b).size - 500) < 5 * np.sqrt(2000 * 0.25 * 0.75)
     both = AllOf(processes=(half, half)).process(world).cohort(1)
@@ -170,7 +170,7 @@ def test_equal_child_processes_draw_independently() -> None:
 
 def test_seeds_give_different_schedules() -> None:
     for config in (Uniform(size=5), Bernoulli(probabilities=0.3), Markov(probabilities=0.3), Cyclic(probabilities=0.3)):
-        assert len({schedule_hash(config.process(World(seed, N)), 20) for seed in range(20)}) == 20
+        assert len({schedule_hash(config.process(EnvironmentInfo(seed, N)), 20) for seed in range(20)}) == 20
 
 
 BASE: dict[str, Any] = {
@@ -195,7 +195,7 @@ def test_the_schedule_does_not_depend_on_strategy_engine_evaluation_or_local_wor
 ) -> None:
     def of(extra: dict[str, Any]) -> str:
         scenario = from_dict(BASE | {"seed": 3, "participation": {"kind": kind, "probabilities": 0.3}} | extra)
-        return schedule_hash(scenario.participation.process(World(scenario.seed, N)), 40)
+        return schedule_hash(scenario.participation.process(EnvironmentInfo(scenario.seed, N)), 40)
 
     varied = {"strategy": strategy, "engine": engine, "evaluate": {"every": every}, "client": {"local_steps": steps}}
     assert of({}) == of(varied)

@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.core import Process, ScenarioError, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.graphs.topology import Regular
 from fedsim.participation.config import Participation
-from fedsim.participation.distributions import Beta
+from fedsim.participation.distributions import BetaProbabilities
 from fedsim.participation.modulations.config import Modulation
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.sine import Sine
@@ -37,13 +37,13 @@ from fedsim.participation.redraw import (
     is_independent_bernoulli,
     make_cohort_sampler,
 )
-from fedsim.participation.select import Select
+from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict, load, scenario_hash
 
 Matrix = npt.NDArray[np.bool_]
 
 
-def matrix(process: Process, rounds: int) -> Matrix:
+def matrix(process: ParticipationProcess, rounds: int) -> Matrix:
     """Return a boolean matrix (rounds, clients) of the participants."""
     present = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
@@ -79,7 +79,7 @@ def test_modulated_probabilities_match_closed_form(
     process: Participation, modulation: Modulation, law: Callable[[int], float], mean: float | None
 ) -> None:
     n, rounds = 3000, 40
-    result = replace(process, modulate=modulation).process(World(3, n))
+    result = replace(process, modulate=modulation).process(EnvironmentInfo(3, n))
     exact = np.array([0.2 * law(t) for t in range(1, rounds + 1)])
     observed = matrix(result, rounds).mean(axis=1)
     assert np.abs(observed - exact).max() <= 5 * np.sqrt(0.2 * 0.8 / n)
@@ -87,7 +87,7 @@ def test_modulated_probabilities_match_closed_form(
     assert result.probabilities is not None
     expected = exact[:20].mean() if mean is None else 0.2 * mean
     if isinstance(process, Cyclic):  # A client's window can fall into high or low rounds.
-        here = matrix(process.process(World(3, n)), 20) * (exact[:20, None] / 0.2)
+        here = matrix(process.process(EnvironmentInfo(3, n)), 20) * (exact[:20, None] / 0.2)
         np.testing.assert_allclose(result.probabilities, here.mean(axis=0), rtol=1e-13)
         assert result.probabilities.mean() == pytest.approx(expected, rel=0.05)
     else:
@@ -113,7 +113,7 @@ HALVES = Groups(groups=(Group(share=0.5, process=DAYS), Group(process=Bernoulli(
                 replace(DAYS, probabilities=0.25, phase="turns", modulate=STAIRS),
                 replace(HALVES, modulate=STAIRS),
                 AllOf(processes=(Bernoulli(probabilities=0.9), DAYS, Bernoulli(probabilities=0.5, modulate=STAIRS))),
-                AllOf(processes=(DAYS, replace(DAYS, select=Select(size=3)))),
+                AllOf(processes=(DAYS, replace(DAYS, select=ClientSelection(size=3)))),
                 AllOf(processes=(SWINGS, SWINGS)),
                 AllOf(processes=(AllOf(processes=(DAYS, Full())), DAYS)),
                 AllOf(processes=(Separation(rounds=4, size=3), DAYS)),
@@ -124,7 +124,7 @@ HALVES = Groups(groups=(Group(share=0.5, process=DAYS), Group(process=Bernoulli(
 )
 @pytest.mark.slow
 def test_correlated_periodic_processes_report_true_probabilities(config: Participation) -> None:
-    process, rounds = config.process(World(5, 12)), 3000
+    process, rounds = config.process(EnvironmentInfo(5, 12)), 3000
     known = process.probabilities
     assert known is not None
     off = np.abs(matrix(process, rounds).mean(axis=0) - known)
@@ -142,49 +142,60 @@ def test_correlated_periodic_processes_report_true_probabilities(config: Partici
     ids=lambda config: config.kind,
 )
 def test_probabilities_are_unknown_if_overlap_cannot_be_counted(config: Participation) -> None:
-    assert config.process(World(5, 12)).probabilities is None
-    assert replace(config, modulate=None).process(World(5, 12)).probabilities is not None or config.kind == "all_of"
+    assert config.process(EnvironmentInfo(5, 12)).probabilities is None
+    assert (
+        replace(config, modulate=None).process(EnvironmentInfo(5, 12)).probabilities is not None
+        or config.kind == "all_of"
+    )
 
 
 def test_modulation_factors_are_exact_and_at_most_one() -> None:
     one = Sine(period=20, amplitude=0.3)
-    np.testing.assert_allclose([one.factor(t) for t in range(1, 61)], [sine(t) for t in range(1, 61)], rtol=1e-14)
-    assert all(0 <= Sine(period=p, amplitude=0.5).factor(t) <= 1 for p in range(3, 40) for t in range(1, 80))
-    assert [Staircase(period=5, low=0.1).factor(t) for t in range(1, 6)] == [1, 1, 1, 0.1, 0.1]
+    np.testing.assert_allclose(
+        [one.compute_factor(t) for t in range(1, 61)], [sine(t) for t in range(1, 61)], rtol=1e-14
+    )
+    assert all(0 <= Sine(period=p, amplitude=0.5).compute_factor(t) <= 1 for p in range(3, 40) for t in range(1, 80))
+    assert [Staircase(period=5, low=0.1).compute_factor(t) for t in range(1, 6)] == [1, 1, 1, 0.1, 0.1]
 
 
 def test_modulation_keeps_clients_independent() -> None:
     config = Bernoulli(probabilities=0.5, modulate=Staircase(period=4, low=0.5))
-    present = matrix(config.process(World(0, 8000)), 3)[2].reshape(4000, 2)
+    present = matrix(config.process(EnvironmentInfo(0, 8000)), 3)[2].reshape(4000, 2)
     assert present.all(axis=1).mean() == pytest.approx(0.25**2, abs=5 * np.sqrt(0.06 / 4000))
 
 
 def test_interleaved_rejects_unknown_or_too_low_probabilities() -> None:
     cut = Interleaved(cutoff=0.1)
     with pytest.raises(ScenarioError, match=r"modulate.kind: interleaved .*p_i"):
-        Schedule(cohorts=((0,),), modulate=cut).process(World(1, 2))
+        Schedule(cohorts=((0,),), modulate=cut).process(EnvironmentInfo(1, 2))
     with pytest.raises(ScenarioError, match=r"client 1 \(p = 0.05\) .* 1 of 2 clients"):
-        Bernoulli(probabilities=(0.5, 0.05), modulate=cut).process(World(1, 2))
+        Bernoulli(probabilities=(0.5, 0.05), modulate=cut).process(EnvironmentInfo(1, 2))
 
 
 @pytest.mark.parametrize(
     "config",
     [
-        Bernoulli(probabilities=0.3, select=Select(size=5)),
-        Full(select=Select(size=5)),
-        Markov(probabilities=0.2, select=Select(size=5)),
-        Cyclic(probabilities=0.2, period=10, phase="turns", select=Select(size=5)),
+        Bernoulli(probabilities=0.3, select=ClientSelection(size=5)),
+        Full(select=ClientSelection(size=5)),
+        Markov(probabilities=0.2, select=ClientSelection(size=5)),
+        Cyclic(probabilities=0.2, period=10, phase="turns", select=ClientSelection(size=5)),
         Groups(
-            groups=(Group(share=0.5, process=Full(select=Select(size=2))), Group(process=Bernoulli(probabilities=0.2))),
-            select=Select(size=5),
+            groups=(
+                Group(share=0.5, process=Full(select=ClientSelection(size=2))),
+                Group(process=Bernoulli(probabilities=0.2)),
+            ),
+            select=ClientSelection(size=5),
         ),
-        Bernoulli(probabilities=0.3, modulate=Sine(), select=Select(size=5)),
-        Separation(rounds=4, size=9, select=Select(size=5)),
+        Bernoulli(probabilities=0.3, modulate=Sine(), select=ClientSelection(size=5)),
+        Separation(rounds=4, size=9, select=ClientSelection(size=5)),
     ],
     ids=lambda c: f"{c.kind}-{'m' if c.modulate else ''}",
 )
 def test_select_samples_up_to_size_of_available_clients(config: Participation) -> None:
-    process, available = config.process(World(7, 40)), replace(config, select=None).process(World(7, 40))
+    process, available = (
+        config.process(EnvironmentInfo(7, 40)),
+        replace(config, select=None).process(EnvironmentInfo(7, 40)),
+    )
     for round in range(1, 101):
         result, there = process.cohort(round), available.cohort(round)
         assert set(result.tolist()) <= set(there.tolist())
@@ -195,7 +206,7 @@ def test_select_samples_up_to_size_of_available_clients(config: Participation) -
 
 def test_select_makes_every_subset_equally_likely() -> None:
     cohort = (0, 2, 3, 5, 6)
-    process = Schedule(cohorts=(cohort,), select=Select(size=2)).process(World(1, 8))
+    process = Schedule(cohorts=(cohort,), select=ClientSelection(size=2)).process(EnvironmentInfo(1, 8))
     subsets = dict.fromkeys(combinations(cohort, 2), 0)
     rounds = 8000
     for round in range(1, rounds + 1):
@@ -206,23 +217,25 @@ def test_select_makes_every_subset_equally_likely() -> None:
 
 
 def test_larger_selection_contains_smaller_selection() -> None:
-    small, large = (Bernoulli(probabilities=0.5, select=Select(size=n)).process(World(1, 60)) for n in (5, 9))
+    small, large = (
+        Bernoulli(probabilities=0.5, select=ClientSelection(size=n)).process(EnvironmentInfo(1, 60)) for n in (5, 9)
+    )
     for round in range(1, 50):
         assert set(small.cohort(round).tolist()) <= set(large.cohort(round).tolist())
 
 
 def test_select_reports_probabilities_if_availability_is_deterministic() -> None:
-    world = World(1, 250)
-    in_turn = Cyclic(probabilities=0.2, period=20, phase="turns", select=Select(size=10)).process(world)
+    world = EnvironmentInfo(1, 250)
+    in_turn = Cyclic(probabilities=0.2, period=20, phase="turns", select=ClientSelection(size=10)).process(world)
     np.testing.assert_allclose(in_turn.probabilities, 10 / 250, rtol=1e-12)
-    np.testing.assert_allclose(Full(select=Select(size=10)).process(world).probabilities, 0.04)
-    np.testing.assert_allclose(Uniform(size=50, select=Select(size=10)).process(world).probabilities, 0.04)
-    uneven = Cyclic(probabilities=0.3, period=7, select=Select(size=20)).process(World(1, 100))
+    np.testing.assert_allclose(Full(select=ClientSelection(size=10)).process(world).probabilities, 0.04)
+    np.testing.assert_allclose(Uniform(size=50, select=ClientSelection(size=10)).process(world).probabilities, 0.04)
+    uneven = Cyclic(probabilities=0.3, period=7, select=ClientSelection(size=20)).process(EnvironmentInfo(1, 100))
     observed = matrix(uneven, 7 * 119).mean(axis=0)
     assert uneven.probabilities is not None
     assert np.abs(observed - uneven.probabilities).max() < 5 * np.sqrt(0.25 / (7 * 119))
     assert uneven.probabilities.sum() == pytest.approx(observed.sum())
-    assert Bernoulli(probabilities=0.3, select=Select(size=10)).process(world).probabilities is None
+    assert Bernoulli(probabilities=0.3, select=ClientSelection(size=10)).process(world).probabilities is None
 
 
 @pytest.mark.parametrize(
@@ -234,7 +247,7 @@ def test_select_reports_probabilities_if_availability_is_deterministic() -> None
     ],
 )
 def test_separation_enforces_minimum_gap_and_reports_rates(n: int, rounds: int, size: int) -> None:
-    process = Separation(rounds=rounds, size=size).process(World(2, n))
+    process = Separation(rounds=rounds, size=size).process(EnvironmentInfo(2, n))
     present = matrix(process, 6000)
     for client in range(n):
         visits = np.flatnonzero(present[:, client])
@@ -250,17 +263,17 @@ def test_separation_enforces_minimum_gap_and_reports_rates(n: int, rounds: int, 
 @pytest.mark.slow
 def test_separation_estimates_rates_for_random_availability() -> None:
     config = Separation(rounds=4, size=5, of=Bernoulli(probabilities=(0.1,) * 10 + (0.6,) * 20))
-    process = config.process(World(2, 30))
+    process = config.process(EnvironmentInfo(2, 30))
     observed = matrix(process, 12_000).mean(axis=0)
     assert process.probabilities is not None
     assert np.abs(observed - process.probabilities).max() < 0.025
     assert observed[:10].mean() < observed[10:].mean()
-    assert process.cohort(3).tolist() == config.process(World(2, 30)).cohort(3).tolist()
+    assert process.cohort(3).tolist() == config.process(EnvironmentInfo(2, 30)).cohort(3).tolist()
 
 
 def test_resampling_preserves_modulation_and_selection() -> None:
-    world = World(1, 200)
-    config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=Select(size=30))
+    world = EnvironmentInfo(1, 200)
+    config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=ClientSelection(size=30))
     assert not is_independent_bernoulli(config)
     assert get_independent_probabilities(config, world) is None
     assert is_independent_bernoulli(Bernoulli(probabilities=0.5))
@@ -270,7 +283,7 @@ def test_resampling_preserves_modulation_and_selection() -> None:
     assert np.mean([len(drawn(3, k)) for k in range(200)]) == pytest.approx(10, abs=1)
 
 
-RANDOM_RATES = Bernoulli(probabilities=Beta(a=0.3, b=0.3))
+RANDOM_RATES = Bernoulli(probabilities=BetaProbabilities(a=0.3, b=0.3))
 
 
 @pytest.mark.parametrize(
@@ -286,7 +299,7 @@ RANDOM_RATES = Bernoulli(probabilities=Beta(a=0.3, b=0.3))
     ids=lambda config: config.kind,
 )
 def test_resampled_cohorts_keep_participation_probabilities(config: Participation) -> None:
-    world, draws = World(1, 12), 300
+    world, draws = EnvironmentInfo(1, 12), 300
     drawn, known = make_cohort_sampler(config, world), config.process(world).probabilities
     observed = np.bincount(np.concatenate([drawn(2, k) for k in range(draws)]), minlength=12) / draws
     assert known is not None
@@ -297,20 +310,20 @@ def test_resampling_keeps_markov_chains_inside_separation() -> None:
     chain = Markov(probabilities=(0.3,) * 12)
     groups = Groups(groups=(Group(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
-    assert fix_one_time_draws(config, World(1, 12)) == config
-    assert fix_one_time_draws(groups, World(1, 12)) != groups
+    assert fix_one_time_draws(config, EnvironmentInfo(1, 12)) == config
+    assert fix_one_time_draws(groups, EnvironmentInfo(1, 12)) != groups
 
 
 def test_resampling_redraws_phase_of_cyclic_turns() -> None:
-    drawn = make_cohort_sampler(Cyclic(probabilities=0.25, period=20, phase="turns"), World(1, 12))
+    drawn = make_cohort_sampler(Cyclic(probabilities=0.25, period=20, phase="turns"), EnvironmentInfo(1, 12))
     assert {tuple(drawn(5, k)) for k in range(40)} == {(0, 1, 2), (3, 4, 5)}
 
 
 def test_resampling_keeps_random_walk_graph() -> None:
-    walk, world = Walk(topology=Regular(degree=3)), World(1, 12)
+    walk, world = Walk(topology=Regular(degree=3)), EnvironmentInfo(1, 12)
     again = fix_one_time_draws(walk, world)
     assert isinstance(again, Walk)
-    result, graph = again.topology.graph(World(2, 12), 0), walk.topology.graph(world, 0)
+    result, graph = again.topology.get_graph(EnvironmentInfo(2, 12), 0), walk.topology.get_graph(world, 0)
     assert (result.receivers.tolist(), result.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.participation import schedule_hash
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import from_dict
@@ -32,7 +32,7 @@ PROCESSES: list[dict[str, Any]] = [
 def test_replayed_schedule_gives_identical_parameters(tmp_path: Path, process: dict[str, Any]) -> None:
     direct = fedsim.run(SCENARIO | {"participation": process}, out=tmp_path / "direct")
     scenario = from_dict(SCENARIO | {"participation": process})
-    saved = write_schedule(tmp_path / "s.npz", scenario.participation.process(World(5, 9)), 12)
+    saved = write_schedule(tmp_path / "s.npz", scenario.participation.process(EnvironmentInfo(5, 9)), 12)
     replay = {"participation": {"kind": "schedule", "file": str(tmp_path / "s.npz")}}
     replayed = fedsim.run(SCENARIO | replay, out=tmp_path / "replayed")
     assert direct.summary["schedule_hash"] == replayed.summary["schedule_hash"] == saved
@@ -63,7 +63,7 @@ def test_strategies_of_one_comparison_have_the_same_schedule_hash(tmp_path: Path
         )
         hashes.add(run.summary["schedule_hash"])
     scenario = from_dict(SCENARIO | {"participation": PROCESSES[0]})
-    assert hashes == {schedule_hash(scenario.participation.process(World(5, 9)), 12)}
+    assert hashes == {schedule_hash(scenario.participation.process(EnvironmentInfo(5, 9)), 12)}
 
 
 def test_deadline_drops_late_clients_without_changing_schedule_hash(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_deadline_drops_late_clients_without_changing_schedule_hash(tmp_path: Pa
     plain = SCENARIO | {"participation": PROCESSES[0], "client": {"local_steps": 5, "lr": 0.1}}
     run = fedsim.run(plain | {"devices": devices}, out=tmp_path / "late")
     scenario = from_dict(plain)
-    process = scenario.participation.process(World(5, 9))
+    process = scenario.participation.process(EnvironmentInfo(5, 9))
     in_time = [[c for c in process.cohort(r).tolist() if c >= 3] for r in range(1, 13)]
     typed = fedsim.run(plain | {"participation": {"kind": "schedule", "cohorts": in_time}}, out=tmp_path / "typed")
     assert run.summary["schedule_hash"] == schedule_hash(process, 12)

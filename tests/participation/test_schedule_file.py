@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fedsim.core import DiskError, ScenarioError, World
-from fedsim.participation import ScheduleHash, hash_so_far, schedule_hash
+from fedsim.core import DiskError, EnvironmentInfo, ScenarioError
+from fedsim.participation import ScheduleHash, compute_running_hash, schedule_hash
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.schedules.file import read_schedule, write_schedule
 
-PROCESS = Bernoulli(probabilities=0.3).process(World(1, 21))
+PROCESS = Bernoulli(probabilities=0.3).process(EnvironmentInfo(1, 21))
 MATRIX = np.stack([np.isin(np.arange(21), PROCESS.cohort(r)) for r in range(1, 9)])
 PACKED = np.packbits(MATRIX, axis=1)
 HASH = sha256(PACKED.tobytes()).hexdigest()
@@ -31,7 +31,7 @@ def test_schedule_hash_is_sha256_of_packed_cohorts() -> None:
 
 
 def test_running_hash_continues_from_any_round() -> None:
-    running = hash_so_far(PROCESS, 3)
+    running = compute_running_hash(PROCESS, 3)
     assert running.hexdigest() == schedule_hash(PROCESS, 3)
     for round in range(4, 9):
         running.update(PROCESS.cohort(round))
@@ -59,7 +59,7 @@ def test_equal_schedules_give_identical_files(tmp_path: Path) -> None:
 
 def test_saved_schedule_is_replayed_and_repeats(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
-    replayed = Schedule(file="s.npz").process(World(99, 21, folder=str(tmp_path)))
+    replayed = Schedule(file="s.npz").process(EnvironmentInfo(99, 21, folder=str(tmp_path)))
     for round in range(1, 25):
         assert replayed.cohort(round).tolist() == PROCESS.cohort((round - 1) % 8 + 1).tolist()
     assert schedule_hash(replayed, 8) == HASH
@@ -69,12 +69,12 @@ def test_saved_schedule_is_replayed_and_repeats(tmp_path: Path) -> None:
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
 def test_schedule_saved_by_numpy_is_accepted(tmp_path: Path, save: Any) -> None:
     save(tmp_path / "s.npz", **parts())
-    replayed = Schedule(file="s.npz").process(World(1, 21, folder=str(tmp_path)))
+    replayed = Schedule(file="s.npz").process(EnvironmentInfo(1, 21, folder=str(tmp_path)))
     assert [replayed.cohort(r).tolist() for r in range(1, 9)] == [PROCESS.cohort(r).tolist() for r in range(1, 9)]
 
 
 def test_writing_takes_no_more_memory_for_more_rounds(tmp_path: Path) -> None:
-    process = Bernoulli(probabilities=0.01).process(World(1, 40_000))
+    process = Bernoulli(probabilities=0.01).process(EnvironmentInfo(1, 40_000))
     peaks = []
     for rounds in (10, 200):  # 50 kB and 1 MB of bits
         tracemalloc.start()
@@ -121,7 +121,7 @@ def test_truncated_file_is_rejected(tmp_path: Path) -> None:
     for length in range(0, len(content), 37):
         (tmp_path / "s.npz").write_bytes(content[:length])
         with pytest.raises(ScenarioError, match=r"participation\.file: .*s\.npz: "):
-            Schedule(file="s.npz").process(World(1, 21, folder=str(tmp_path)))
+            Schedule(file="s.npz").process(EnvironmentInfo(1, 21, folder=str(tmp_path)))
 
 
 def test_flipped_bit_in_matrix_is_rejected(tmp_path: Path) -> None:
@@ -199,16 +199,16 @@ def test_zip_without_arrays_is_rejected(tmp_path: Path) -> None:
 )
 def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, name: str, expected_text: str) -> None:
     with pytest.raises(ScenarioError, match=expected_text):
-        Schedule(file=name).process(World(1, 21, folder=str(tmp_path)))
+        Schedule(file=name).process(EnvironmentInfo(1, 21, folder=str(tmp_path)))
 
 
 def test_schedule_for_different_client_count_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
-    problems = list(Schedule(file="s.npz").problems_in(World(1, 22, folder=str(tmp_path))))
+    problems = list(Schedule(file="s.npz").find_problems_in(EnvironmentInfo(1, 22, folder=str(tmp_path))))
     assert problems == [("file", f"{tmp_path / 's.npz'}: was written for 21 clients, but the scenario has 22")]
 
 
 @pytest.mark.parametrize("config", [Schedule(), Schedule(cohorts=((0,),), file="s.npz")])
 def test_schedule_requires_exactly_one_of_cohorts_and_file(config: Schedule) -> None:
     with pytest.raises(ScenarioError, match=r"cohorts.*file"):
-        config.process(World(1, 21))
+        config.process(EnvironmentInfo(1, 21))

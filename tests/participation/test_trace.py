@@ -5,19 +5,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.table import read_table
 
 HEADER = "client,start_s,end_s\n"
 
 
-def write(folder: Path, rows: str, header: str = HEADER) -> World:
+def write(folder: Path, rows: str, header: str = HEADER) -> EnvironmentInfo:
     (folder / "trace.csv").write_text(header + rows)
-    return World(1, 4, folder=str(folder))
+    return EnvironmentInfo(1, 4, folder=str(folder))
 
 
-def cohorts(world: World, rounds: int, round_s: float = 10, **options: float | bool) -> list[list[int]]:
+def cohorts(world: EnvironmentInfo, rounds: int, round_s: float = 10, **options: float | bool) -> list[list[int]]:
     process = Trace(file="trace.csv", round_s=round_s, **options).process(world)
     return [process.cohort(r).tolist() for r in range(1, rounds + 1)]
 
@@ -144,14 +144,14 @@ def test_all_invalid_rows_are_reported_together(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n0,5,1\n1,-1,3\n")
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
-    assert [problem.line for problem in error.value.problems] == [2, 3, 4]
+    assert [problem.line for problem in error.value.find_problems] == [2, 3, 4]
 
 
 def test_long_error_list_is_truncated(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n" * 500)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
-    assert len(error.value.problems) == 21
+    assert len(error.value.find_problems) == 21
     assert "... and 480 more" in str(error.value)
 
 
@@ -174,12 +174,12 @@ def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
 def test_file_that_is_not_a_trace_is_rejected(tmp_path: Path, content: bytes, expected_text: str) -> None:
     (tmp_path / "trace.csv").write_bytes(content)
     with pytest.raises(ScenarioError) as error:
-        Trace(file="trace.csv", round_s=1).process(World(1, 4, folder=str(tmp_path)))
+        Trace(file="trace.csv", round_s=1).process(EnvironmentInfo(1, 4, folder=str(tmp_path)))
     assert expected_text in str(error.value)
 
 
 @pytest.mark.parametrize("file", ["missing.csv", "."])
 def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, file: str) -> None:
-    problems = list(Trace(file=file, round_s=1).problems_in(World(1, 4, folder=str(tmp_path))))
+    problems = list(Trace(file=file, round_s=1).find_problems_in(EnvironmentInfo(1, 4, folder=str(tmp_path))))
     assert [key for key, _ in problems] == ["file"]
     assert "cannot be read" in problems[0][1]

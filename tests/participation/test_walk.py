@@ -10,51 +10,51 @@ import pytest
 
 import fedsim
 from fedsim.backends.hosted_grid import HostedGrid
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.engine.run.run import resume
-from fedsim.graphs.topology import Complete, Edges, Regular
+from fedsim.graphs.topology import Complete, EdgeList, Regular
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.staircase import Staircase
-from fedsim.participation.processes.walk import BLOCK, Walk, WalkTransitions
-from fedsim.participation.select import Select
+from fedsim.participation.processes.walk import STEPS_PER_BLOCK, Walk, WalkTransitions
+from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict
 from fedsim.server import round_blocks
 from fedsim.study.verify import verify
 
 CHORD = ((0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2))
-GRAPH = Edges(pairs=CHORD).draw(World(0, 5), 0)
+GRAPH = EdgeList(pairs=CHORD).draw(EnvironmentInfo(0, 5), 0)
 X = np.array([3, 1, 2, 1, 1]) / 8
 
 
 def dense(steps: WalkTransitions, rows: np.ndarray) -> np.ndarray:
     """Convert per-neighbor transition probabilities to a dense matrix (clients, clients)."""
     matrix = np.zeros((5, 5))
-    np.add.at(matrix, (np.arange(5)[:, None], steps.neighbours), rows)
+    np.add.at(matrix, (np.arange(5)[:, None], steps.neighbors), rows)
     return matrix
 
 
 def kernel(steps: WalkTransitions, x: np.ndarray) -> np.ndarray:
-    return dense(steps, steps.compute_row(np.broadcast_to(x, (5, 5)), np.arange(5)))
+    return dense(steps, steps.compute_move_probabilities(np.broadcast_to(x, (5, 5)), np.arange(5)))
 
 
 def test_transitions_match_metropolis_walk_with_self_repellence() -> None:
     steps = WalkTransitions(GRAPH, 1.0)
-    np.testing.assert_allclose(dense(steps, steps.chances)[0], [0, 1 / 3, 1 / 3, 0, 1 / 3], atol=1e-15)
+    np.testing.assert_allclose(dense(steps, steps.base_probabilities)[0], [0, 1 / 3, 1 / 3, 0, 1 / 3], atol=1e-15)
     np.testing.assert_allclose(kernel(steps, X)[0], [0, 0.4, 0.2, 0, 0.4], atol=1e-15)
-    np.testing.assert_allclose(dense(steps, steps.chances)[3], [0, 0, 1 / 3, 1 / 6, 1 / 2], atol=1e-15)
+    np.testing.assert_allclose(dense(steps, steps.base_probabilities)[3], [0, 0, 1 / 3, 1 / 6, 1 / 2], atol=1e-15)
 
 
 @pytest.mark.parametrize("alpha", [0.0, 1.0, 5.0])
 def test_transitions_satisfy_detailed_balance(alpha: float) -> None:
     steps = WalkTransitions(GRAPH, alpha)
     r = (X * 5) ** -alpha
-    pi = r * (dense(steps, steps.chances) @ r)
+    pi = r * (dense(steps, steps.base_probabilities) @ r)
     flow = (pi / pi.sum())[:, None] * kernel(steps, X)
     np.testing.assert_allclose(flow, flow.T, atol=1e-15)
 
 
 def test_large_alpha_does_not_overflow() -> None:
-    rows = WalkTransitions(GRAPH, 1e5).compute_row(np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5))
+    rows = WalkTransitions(GRAPH, 1e5).compute_move_probabilities(np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5))
     np.testing.assert_allclose(rows.sum(axis=1), 1.0)
     np.testing.assert_allclose(rows[0], [0.5, 0, 0.5, 0], atol=1e-15)
 
@@ -64,7 +64,7 @@ def spread(alpha: float, runs: int, rounds: int) -> float:
     steps, rng = WalkTransitions(GRAPH, alpha), np.random.default_rng(int(alpha))
     x, at, everyone = np.full((runs, 5), 0.2), rng.integers(5, size=runs), np.arange(runs)
     for n in range(1, rounds + 1):
-        at = steps.move(x, at, rng.random(runs))
+        at = steps.move_tokens(x, at, rng.random(runs))
         x *= 1 - 1 / (n + 1)
         x[everyone, at] += 1 / (n + 1)
     return float(rounds * np.trace(np.cov(x.T)))
@@ -72,7 +72,7 @@ def spread(alpha: float, runs: int, rounds: int) -> float:
 
 def theory(alpha: float) -> float:
     steps = WalkTransitions(GRAPH, alpha)
-    values = np.sort(np.linalg.eigvalsh(dense(steps, steps.chances)))[:-1]
+    values = np.sort(np.linalg.eigvalsh(dense(steps, steps.base_probabilities)))[:-1]
     return float(((1 + values) / (1 - values) / (2 * alpha * (1 + values) + 1)).sum() / 5)
 
 
@@ -89,7 +89,7 @@ def test_visit_variance_matches_theory(alpha: float) -> None:
 
 
 def test_walk_matches_reference_recursion() -> None:
-    process = Walk(topology=Edges(pairs=CHORD), alpha=2.0, gamma=1.0).process(World(3, 5))
+    process = Walk(topology=EdgeList(pairs=CHORD), alpha=2.0, gamma=1.0).process(EnvironmentInfo(3, 5))
     x, (at,) = np.full(5, 0.2), process.state(0)[1]
     for round in range(1, 200):
         (visited,) = process.cohort(round)
@@ -103,20 +103,20 @@ def test_walk_matches_reference_recursion() -> None:
 @pytest.mark.parametrize("tokens", [pytest.param(1, marks=pytest.mark.full), 3])
 def test_walk_cohorts_do_not_depend_on_query_order(tokens: int) -> None:
     config = Walk(topology=Regular(degree=4), tokens=tokens)
-    rounds = [1, BLOCK, BLOCK + 1, 2 * BLOCK + 3, 7]
-    forwards = config.process(World(5, 20))
-    whole = {round: forwards.cohort(round).tolist() for round in range(1, 2 * BLOCK + 4)}
+    rounds = [1, STEPS_PER_BLOCK, STEPS_PER_BLOCK + 1, 2 * STEPS_PER_BLOCK + 3, 7]
+    forwards = config.process(EnvironmentInfo(5, 20))
+    whole = {round: forwards.cohort(round).tolist() for round in range(1, 2 * STEPS_PER_BLOCK + 4)}
     assert all(1 <= len(cohort) <= tokens for cohort in whole.values())
-    shuffled = config.process(World(5, 20))
+    shuffled = config.process(EnvironmentInfo(5, 20))
     assert [shuffled.cohort(round).tolist() for round in rounds] == [whole[round] for round in rounds]
-    assert config.process(World(5, 20)).cohort(BLOCK + 1).tolist() == whole[BLOCK + 1]
+    assert config.process(EnvironmentInfo(5, 20)).cohort(STEPS_PER_BLOCK + 1).tolist() == whole[STEPS_PER_BLOCK + 1]
 
 
 def test_complete_graph_is_visited_evenly_and_single_client_works() -> None:
-    process = Walk(topology=Complete(), alpha=20.0, gamma=1.0).process(World(1, 8))
+    process = Walk(topology=Complete(), alpha=20.0, gamma=1.0).process(EnvironmentInfo(1, 8))
     visits = np.bincount([process.cohort(round)[0] for round in range(1, 801)], minlength=8)
     assert np.abs(visits - 100).max() <= 3
-    assert Walk().process(World(1, 1)).cohort(5).tolist() == [0]
+    assert Walk().process(EnvironmentInfo(1, 1)).cohort(5).tolist() == [0]
 
 
 SCENARIO: dict[str, Any] = {
@@ -150,7 +150,7 @@ def test_workers_and_resume_give_identical_results(tmp_path: Path) -> None:
 def test_blocks_of_rounds_on_workers_match_serial_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers run the 40 rounds in two blocks, with the same metrics and checkpoints as a serial run."""
     messages: list[str] = []
-    monkeypatch.setattr(round_blocks, "BLOCK_S", 1e9)
+    monkeypatch.setattr(round_blocks, "TARGET_BLOCK_S", 1e9)
     original = HostedGrid.call_nodes
 
     def call_nodes(self: Any, method: str, arguments: Any) -> Any:
@@ -192,13 +192,13 @@ def test_a_rule_that_needs_probabilities_is_rejected() -> None:
 
 
 def test_walk_supports_selection_and_modulation() -> None:
-    whole = Walk(tokens=3).process(World(1, 12))
-    one = Walk(tokens=3, select=Select(size=1)).process(World(1, 12))
-    away = Walk(modulate=Staircase(period=4, low=0.1)).process(World(1, 12))
+    whole = Walk(tokens=3).process(EnvironmentInfo(1, 12))
+    one = Walk(tokens=3, select=ClientSelection(size=1)).process(EnvironmentInfo(1, 12))
+    away = Walk(modulate=Staircase(period=4, low=0.1)).process(EnvironmentInfo(1, 12))
     assert all(
         set(one.cohort(round)) < set(whole.cohort(round)) for round in range(1, 30) if whole.cohort(round).size > 1
     )
     assert [one.cohort(round).size for round in range(1, 30)] == [1] * 29
     assert {away.cohort(round).size for round in range(1, 80)} == {0, 1}
     with pytest.raises(ScenarioError, match=r"participation.modulate.kind: interleaved .*p_i"):
-        Walk(modulate=Interleaved()).process(World(1, 12))
+        Walk(modulate=Interleaved()).process(EnvironmentInfo(1, 12))

@@ -9,13 +9,13 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import open_for_reading
-from fedsim.analysis.per_client import VIEWS, describe_client_scores
+from fedsim.analysis.per_client import CLIENT_SCORE_PLOTS, describe_client_scores
 from fedsim.analysis.report import build_report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name
 from fedsim.study.personal_variants import add_personal_variants
-from fedsim.study.strategies import get_compared_entries, read_with_strategies
+from fedsim.study.strategies import get_compared_entries, load_with_strategies
 
 SCENARIO = {
     "name": "case",
@@ -26,7 +26,7 @@ SCENARIO = {
     "participation": {"kind": "bernoulli", "probabilities": np.linspace(0.4, 0.9, 20).tolist()},
     "engine": {"kind": "serial"},
 }
-AXES = [view.axis for view in VIEWS]
+AXES = [view.axis for view in CLIENT_SCORE_PLOTS]
 
 
 @pytest.fixture(autouse=True)
@@ -39,21 +39,21 @@ def folder(tmp_path, monkeypatch, quick_studies):
 def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     found = fedsim.compare("s.yaml", personalization="fedper", seeds=2, parallel=1)
     assert found.labels == ["fedavg", "fedper", "local", "finetune"]
-    assert not found.lost
+    assert not found.runs_missing_from_database
     assert found.measures[0].metric == "personal_accuracy_mean"
     finals = {label: [e.outcome.final for e in found.entries if e.label == label] for label in found.labels}
     for label, runs in finals.items():
         name = "client_accuracy_mean" if label == "fedavg" else "personal_accuracy_mean"
         assert found.table.loc[label, "personal_accuracy_mean"] == pytest.approx(np.mean([one[name] for one in runs]))
-    also = replace(found, also=("personal_accuracy_p1",)).table  # Cards ask for further metrics in this way.
+    also = replace(found, extra_metrics=("personal_accuracy_p1",)).table  # Cards ask for further metrics in this way.
     assert also.loc["fedavg", "personal_accuracy_p1"] == pytest.approx(
         np.mean([one["client_accuracy_p1"] for one in finals["fedavg"]])
     )
-    headlines = {entry.label: entry.outcome.headlines for entry in found.entries}
+    headlines = {entry.label: entry.outcome.main_metrics for entry in found.entries}
     assert ["personal_accuracy_mean" in headlines[label] for label in found.labels] == [False, True, True, True]
     assert found.table.test_accuracy.isna().tolist() == [False, True, True, False]
     assert set(found.rounds.query("label == 'local' and metric == 'bytes_up'").value) == {0}
-    panels = {panel.over: panel for panel in found.panels[-3:]}
+    panels = {panel.x_axis: panel for panel in found.panels[-3:]}
     assert [*panels] == AXES
     curve = panels[AXES[1]].curves["finetune"]
     deciles = [[one[f"personal_accuracy_p{k}"] for k in range(1, 11)] for one in finals["finetune"]]
@@ -61,7 +61,7 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     assert curve.rounds == pytest.approx(np.linspace(0.4, 0.9, 20).reshape(10, 2).mean(axis=1))
     with open_for_reading(found.entries[0].outcome.summary["store"]) as store:
         shown = build_report(store, store.runs())
-        assert [panel.over for panel in shown.panels[-3:]] == AXES
+        assert [panel.x_axis for panel in shown.panels[-3:]] == AXES
         assert [len(seeds) for seeds in shown.compute_final_values("personal_accuracy_mean")] == [2] * 4
         assert sorted(len(seeds) for seeds in shown.compute_final_values("test_accuracy")) == [0, 0, 2, 2]
 
@@ -83,7 +83,7 @@ def test_a_wrong_method_is_rejected(methods, capsys):
 
 def test_the_scenarios_own_method_keeps_its_options_and_the_first_entry_is_global():
     lines, overrides = add_personal_variants("s.yaml", None, "fedper,lg", ["personal={method: fedper, private: [a]}"])
-    scenario = read_with_strategies("s.yaml", lines, overrides)
+    scenario = load_with_strategies("s.yaml", lines, overrides)
     entries = get_compared_entries(scenario)
     assert scenario.personal is None
     assert [entries[name].scenario.personal.private for name in ("fedper", "lg", "local")] == [("a",), None, None]

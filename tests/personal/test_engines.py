@@ -46,7 +46,7 @@ def test_joined_lanes_of_several_nodes_equal_separate_lanes(method, tmp_path, mo
     monkeypatch.setattr(
         LaneResults,
         "_train_next_lanes",
-        lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].training_inputs)},
+        lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].adjustments)},
     )
     assert_identical_models(together, run_file(tmp_path, scenario))
 

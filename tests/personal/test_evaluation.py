@@ -11,9 +11,9 @@ import fedsim
 import fedsim.strategies
 from fedsim.analysis.per_client import read_final_scores
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.capacity import estimate_client_state
-from fedsim.participation.held_out import draw_held_out
+from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import full_except
 
@@ -175,17 +175,17 @@ def test_fedbabu_fine_tunes_by_default():
 
 
 def test_fine_tuning_uses_the_runs_own_frozen_weights():
-    experiment = build(
+    experiment = build_experiment(
         from_dict(SCENARIO | {"model": {"name": "./custom.py:random_base"}}, ["evaluate.personal_epochs=1"])
     )
-    tuner = experiment.evaluator.get_fine_tuning_trainer(experiment.judge.clients.personal)
+    tuner = experiment.evaluator.get_fine_tuning_trainer(experiment.client_evaluation.evaluator.fine_tuning)
     assert tuner.frozen_sha256 == experiment.trainer.frozen_sha256
 
 
 def test_deciles_and_held_out_clients():
     scenario = SCENARIO | UNEQUAL | FEDPER | {"strategy": {"name": "fedstale"}, "rounds": 20}
     scenario["evaluate"] = {"every": 20, "clients": "all", "held_out": 0.2, "last_seen": True}
-    run, held_out = fedsim.run(scenario), draw_held_out(0.2, 25, 0)
+    run, held_out = fedsim.run(scenario), draw_held_out_clients(0.2, 25, 0)
     assert (run.final["num_held_out"], run.final["num_never_seen"]) == (5, 0)
     for kind in ("client", "personal", "last_seen"):
         values = read_values(run, kind)
@@ -194,7 +194,7 @@ def test_deciles_and_held_out_clients():
         assert [run.final[f"{kind}_accuracy_p{k}"] for k in range(1, 11)] == pytest.approx(by_probability)
     # A held-out client has the initial head, like the global model.
     assert run.final["personal_accuracy_held_out"] == pytest.approx(run.final["client_accuracy_held_out"])
-    experiment, everyone = build(from_dict(scenario)), build(from_dict(SCENARIO | UNEQUAL))
+    experiment, everyone = build_experiment(from_dict(scenario)), build_experiment(from_dict(SCENARIO | UNEQUAL))
     assert experiment.population.weights == pytest.approx(np.where(held_out, 0, 1 / 20))
     for round in range(1, 6):
         expected = [client for client in everyone.process.cohort(round) if not held_out[client]]
@@ -206,7 +206,7 @@ def test_held_out_clients_are_part_of_the_runs_identity_and_last_seen_models_are
         from_dict(SCENARIO, changes) for changes in ([], ["evaluate.held_out=0.5"], ["evaluate.last_seen=true"])
     )
     assert scenario_hash(plain) == scenario_hash(last_seen) != scenario_hash(held_out)
-    assert estimate_client_state(build(last_seen), Path()).each == 4 * (65 * 8 + 9 * 10)
+    assert estimate_client_state(build_experiment(last_seen), Path()).bytes_per_client == 4 * (65 * 8 + 9 * 10)
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_held_out_clients_are_part_of_the_runs_identity_and_last_seen_models_are
 )
 def test_impossible_evaluations_are_rejected(changes, key):
     with pytest.raises(ScenarioError, match=key):
-        build(from_dict(SCENARIO, changes))
+        build_experiment(from_dict(SCENARIO, changes))
 
 
 def test_custom_work_gets_its_clients_id_and_is_warned_if_it_provides_no_model(caplog):
@@ -252,10 +252,10 @@ def test_results_are_bitwise_identical_on_hosts_and_after_a_resume(two_hosts):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("strategy", sorted(set(fedsim.strategies.catalogue()) - {"gossip", "stock"}))
+@pytest.mark.parametrize("strategy", sorted(set(fedsim.strategies.get_catalog()) - {"gossip", "stock"}))
 def test_every_strategy_evaluates_or_is_rejected_before_training(strategy):
     try:
-        build(from_dict(SCENARIO | UNEQUAL | FEDPER | {"strategy": {"name": strategy}}))
+        build_experiment(from_dict(SCENARIO | UNEQUAL | FEDPER | {"strategy": {"name": strategy}}))
     except ScenarioError:
         with pytest.raises(ScenarioError):
             fedsim.run(EVERYTHING, strategy={"name": strategy})

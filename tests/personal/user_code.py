@@ -51,7 +51,7 @@ class PlainSgd:
             optimizer.zero_grad()
             nn.functional.cross_entropy(module(x), y).backward()
             optimizer.step()
-        return fedsim.Work(module)
+        return fedsim.LocalTrainingResult(module)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +68,7 @@ class Average(PersonalMethod):
         assert isinstance(lane.params, np.ndarray)
         lane.state["average"] = self.decay * lane.state["average"] + (1 - self.decay) * lane.params
 
-    def model(self, params, state):
+    def get_evaluation_params(self, params, state):
         assert isinstance(params, np.ndarray)
         return state["average"]
 

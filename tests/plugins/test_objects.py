@@ -12,7 +12,7 @@ from torch import nn
 
 import fedsim
 from fedsim.api import read
-from fedsim.core import LinearSum, Rule, ScenarioError, World
+from fedsim.core import EnvironmentInfo, LinearSum, Rule, ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
 from fedsim.study.batch import PlannedRun, SequentialRunner, find_finished_run
@@ -66,7 +66,9 @@ def test_each_run_gets_its_own_copy_of_an_object() -> None:
     process_object, partition = Sticky(), Sticky()
     changes = {"participation": process_object, "data": {**BASE["data"], "partition": {"kind": partition}}}
     worlds = [read(BASE, changes) for _ in range(2)]
-    cohorts = [[world.participation.process(World(1, 4)).cohort(1).tolist() for world in worlds] for _ in range(2)]
+    cohorts = [
+        [world.participation.process(EnvironmentInfo(1, 4)).cohort(1).tolist() for world in worlds] for _ in range(2)
+    ]
     first, second = (world.load_data() for world in worlds)
     assert cohorts == [[[1], [1]], [[1], [1]]]
     assert first.label_counts().tolist() == second.label_counts().tolist()
@@ -88,7 +90,7 @@ def test_an_object_that_cannot_be_copied_is_rejected() -> None:
     process_object = Sticky()
     process_object.clients = (number for number in (4,))  # type: ignore[assignment]
     with pytest.raises(PluginError, match=r"copied .TypeError: .*generator.*its class"):
-        read(BASE, {"participation": process_object}).participation.process(World(1, 4))
+        read(BASE, {"participation": who}).participation.process(EnvironmentInfo(1, 4))
 
 
 class Keyed:
@@ -103,7 +105,7 @@ class Keyed:
 
 def test_custom_process_inside_a_combination_gets_a_64_bit_seed() -> None:
     scenario = read(BASE, {"participation": {"kind": "all_of", "processes": [{"kind": Keyed}]}})
-    assert len(scenario.participation.process(World(1, 4)).cohort(1)) == 2
+    assert len(scenario.participation.process(EnvironmentInfo(1, 4)).cohort(1)) == 2
 
 
 class Tossed:
@@ -138,7 +140,7 @@ class Striped(Tossed):
 def test_modulated_custom_process_reports_probabilities_if_periodic(process: type, known: list[float] | None) -> None:
     stairs = {"kind": "staircase", "period": 6, "low": 0.25}
     scenario = read(BASE, {"participation": {"kind": process, "modulate": stairs}})
-    found = scenario.participation.process(World(1, 4)).probabilities
+    found = scenario.participation.process(EnvironmentInfo(1, 4)).probabilities
     assert (None if found is None else found.tolist()) == known
 
 

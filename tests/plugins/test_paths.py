@@ -9,7 +9,7 @@ import pytest
 
 import fedsim
 from fedsim.plugins import source_files
-from fedsim.scenario import load, read_inputs
+from fedsim.scenario import hash_input_files, load
 
 CODE = """
 from pathlib import Path
@@ -110,8 +110,8 @@ def test_every_path_in_an_option_is_an_input(project: Path, kind: str, given: An
     (project / "code_of_mine.py").write_text(NET.format(kind=kind))
     (project / "table.txt").write_text("")
     model = load("s.yaml", [("model", {"name": "./code_of_mine.py:net", "files": given})])
-    assert str(project / "table.txt") in [one.path for one in read_inputs(model)]
-    assert repr(project / "table.txt") in repr(model.model.options()["files"])
+    assert str(own / "table.txt") in [one.path for one in hash_input_files(model)]
+    assert repr(own / "table.txt") in repr(model.model.options()["files"])
 
 
 def test_only_files_inside_fedsim_folders_count_as_library_code(
@@ -120,6 +120,6 @@ def test_only_files_inside_fedsim_folders_count_as_library_code(
     for folder in ("fedsim", "strategies"):
         (tmp_path / folder).mkdir()
     (tmp_path / "fedsim" / "strategies").symlink_to(tmp_path / "strategies")
-    monkeypatch.setattr(source_files, "OURS", str(tmp_path / "fedsim"))
+    monkeypatch.setattr(source_files, "FEDSIM_FOLDER", str(tmp_path / "fedsim"))
     names = ("strategies/fedavg.py", "strategies_mine.py", "strategies_mine/rule.py")
-    assert [source_files.is_library(str(tmp_path / name)) for name in names] == [True, False, False]
+    assert [source_files.is_library_file(str(tmp_path / name)) for name in names] == [True, False, False]

@@ -18,7 +18,7 @@ from fedsim.core import FedsimError
 from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import generators
 from fedsim.plugins.content_hash import hash_examples
-from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeded_from_key
+from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeding_global_generators
 from fedsim.plugins.reference import PythonObject
 
 CODE = """
@@ -130,27 +130,27 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 
 
 @pytest.mark.parametrize("ask", UNSEEDED)
-def test_unseeded_generator_is_rejected_only_inside_the_guard(ask: Callable[[], Any]) -> None:
-    with seeded_from_key(1):  # which puts the global generators back
+def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
+    with seeding_global_generators(1):  # which puts the global generators back
         with rejecting_unseeded_generators(), pytest.raises(UnseededError):
             ask()
         ask()
 
 
-def test_seeded_generators_are_allowed() -> None:
-    with seeded_from_key(1), rejecting_unseeded_generators():
+def test_what_has_a_seed_or_a_key_may_be_made() -> None:
+    with seeding_global_generators(1), rejecting_unseeded_generators():
         random.seed(1)
         random.Random(1)
         np.random.default_rng(1)
         np.random.Philox(key=1)
 
 
-@pytest.mark.parametrize("block", [generators.restoring_generators, lambda: seeded_from_key(1)])
+@pytest.mark.parametrize("block", [generators.restoring_generators, lambda: seeding_global_generators(1)])
 def test_an_evaluation_in_another_thread_waits_for_the_generators(
     block: Callable[[], AbstractContextManager[None]],
 ) -> None:
     def drawn() -> float:
-        with seeded_from_key(2):
+        with seeding_global_generators(2):
             return random.random()
 
     alone = drawn()

@@ -16,9 +16,9 @@ from jsonschema import Draft7Validator
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.summary import read_summary
-from fedsim.plugins.entry_points import entry_points
+from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.reference import resolve_reference
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
 from fedsim.study.verify import verify
@@ -155,8 +155,8 @@ def test_file_edited_between_loading_and_running_is_rejected(project: Path) -> N
     scenario = load("s.yaml")
     (project / "net.py").write_text((project / "net.py").read_text().replace("relu", "tanh"))
     with pytest.raises(ScenarioError, match=r"model\.name: .*net\.py: "):
-        build(scenario)
-    assert build(load("s.yaml")).scenario.model != scenario.model
+        build_experiment(scenario)
+    assert build_experiment(load("s.yaml")).scenario.model != scenario.model
 
 
 @pytest.mark.slow
@@ -272,7 +272,7 @@ def test_kwargs_receive_the_unknown_keys_of_the_section(tmp_path: Path) -> None:
 def test_package_installed_after_startup_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     os.utime(tmp_path, (0, 0))  # whatever the clock's grain, the folder changes later
     monkeypatch.syspath_prepend(tmp_path)
-    assert "late" not in entry_points("fedsim.strategies")
+    assert "late" not in find_entry_points("fedsim.strategies")
     (tmp_path / "late-1.0.dist-info").mkdir()
     (tmp_path / "late-1.0.dist-info" / "entry_points.txt").write_text("[fedsim.strategies]\nlate = late:Rule\n")
-    assert "late" in entry_points("fedsim.strategies")
+    assert "late" in find_entry_points("fedsim.strategies")

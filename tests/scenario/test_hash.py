@@ -8,7 +8,7 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.scenario import dump, from_dict, load, scenario_hash, slug
+from fedsim.scenario import dump, from_dict, load, scenario_hash, slugify
 
 BASE: dict[str, Any] = {
     "name": "x",
@@ -117,4 +117,4 @@ def test_any_name_and_number_survive_a_dump(name: str, number: float, tmp_path_f
     ],
 )
 def test_a_slug_is_a_safe_folder_name(name: str, folder: str) -> None:
-    assert slug(name) == folder
+    assert slugify(name) == folder

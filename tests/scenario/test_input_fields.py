@@ -16,14 +16,14 @@ from safetensors.numpy import save_file
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core import World, personal
+from fedsim.core import EnvironmentInfo, personal
 from fedsim.core.config import inputs as reading
 from fedsim.core.config.inputs import get_input_marker
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.participation.buffered.file import write_arrivals
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
-from fedsim.scenario import Scenario, from_dict, load, read_inputs, scenario_hash
+from fedsim.scenario import Scenario, from_dict, hash_input_files, load, scenario_hash
 from fedsim.scenario.raw import read_scenario
 from fedsim.scenario.tree import to_plain_value
 from fedsim.scenario.types import get_allowed_values, get_config_keys
@@ -53,7 +53,7 @@ NON_INPUT_FIELDS = {
     ("Lora", "train"),
     ("Text", "client"),  # what separates clients
     ("Stop", "metric"),
-    *((method.__name__, "private") for method in personal.catalogue().values()),  # patterns over tensor names
+    *((method.__name__, "private") for method in personal.get_catalog().values()),  # patterns over tensor names
     ("LocalWork", "optimizer"),  # a built-in name
     ("Ray", "address"),
     ("Auto", "address"),
@@ -77,14 +77,14 @@ NON_INPUT_FIELDS = {
 def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
     """Yield every config class that a type annotation allows, including nested ones."""
     allowed = get_allowed_values(annotation)
-    for cls in [*(allowed.members or {}).values()]:
+    for cls in [*(allowed.config_classes or {}).values()]:
         if f"{cls.__module__}.{cls.__qualname__}" not in seen:
             seen[f"{cls.__module__}.{cls.__qualname__}"] = cls
             yield cls
             for key in get_config_keys(cls).values():
                 yield from configs(key.annotation, seen)
-    if allowed.item is not None:
-        yield from configs(allowed.item, seen)
+    if allowed.item_type is not None:
+        yield from configs(allowed.item_type, seen)
 
 
 ALL = [Scenario, *(cls for key in get_config_keys(Scenario).values() for cls in configs(key.annotation, {}))]
@@ -189,12 +189,12 @@ def devices(folder: Path, version: int) -> None:
 
 
 def schedule(folder: Path, version: int) -> None:
-    write_schedule(folder / "in.npz", Full().process(World(0, 3)), 4 + version)
+    write_schedule(folder / "in.npz", Full().process(EnvironmentInfo(0, 3)), 4 + version)
 
 
 def arrivals(folder: Path, version: int) -> None:
     listed = from_dict(BASE | {"server": {"kind": "buffered", "arrivals": [[[0, 0]], [[1 + version, 0]]]}})
-    write_arrivals(folder / "in.npz", build(listed).arrivals, 2)
+    write_arrivals(folder / "in.npz", build_experiment(listed).arrival_schedule, 2)
 
 
 def edges(folder: Path, version: int) -> None:
@@ -338,7 +338,7 @@ def test_paths_are_relative_to_the_file_that_sets_them(beside: str, tmp_path: Pa
     base = {**BASE, "data": {"dataset": "npz", "clients": 3, "path": "in.npz"}, "folder": "../data"}
     (tmp_path / "base" / "b.yaml").write_text(yaml.safe_dump(base))
     (tmp_path / beside / "s.yaml").write_text("extends: ../base/b.yaml\ndevices: {file: in.csv}\n")
-    result = [one.path for one in read_inputs(load(tmp_path / beside / "s.yaml"))]
+    result = [one.path for one in hash_input_files(load(tmp_path / beside / "s.yaml"))]
     assert result == [str(tmp_path / "data" / "in.npz"), str(tmp_path / beside / "in.csv")]
 
 
@@ -349,7 +349,7 @@ def test_folder_hash_covers_only_files_that_are_read(tmp_path: Path) -> None:
     (tmp_path / "in" / "readme.txt").write_text("nobody reads this")
     result = scenario(example, "in", tmp_path)
     assert scenario_hash(result) == before
-    assert [one.role for one in read_inputs(result)] == [
+    assert [one.role for one in hash_input_files(result)] == [
         "training images",
         "training labels",
         "test images",
@@ -358,7 +358,7 @@ def test_folder_hash_covers_only_files_that_are_read(tmp_path: Path) -> None:
 
 
 def test_hub_dataset_name_is_not_an_input_file(tmp_path: Path) -> None:
-    assert read_inputs(scenario(NAMED["Hub"], "ylecun/mnist", tmp_path)) == ()
+    assert hash_input_files(scenario(NAMED["Hub"], "ylecun/mnist", tmp_path)) == ()
 
 
 def test_hash_without_files_matches_release_0_1() -> None:
@@ -388,9 +388,9 @@ def test_unchanged_file_is_not_hashed_again(tmp_path: Path, monkeypatch: pytest.
     trace(tmp_path, 0)
     result = scenario(NAMED["Trace"], "in.csv", tmp_path)
     monkeypatch.setattr(reading, "SETTLED_NS", 0)
-    known = read_inputs(result)
+    known = hash_input_files(result)
     monkeypatch.setattr(reading, "_kept_sha256", None)
-    assert read_inputs(result, known) == known
+    assert hash_input_files(result, known) == known
 
 
 def test_missing_input_file_is_reported_with_key(tmp_path: Path) -> None:
@@ -398,7 +398,7 @@ def test_missing_input_file_is_reported_with_key(tmp_path: Path) -> None:
     result = scenario(NAMED["Trace"], "in.csv", tmp_path)
     (tmp_path / "in.csv").unlink()
     with pytest.raises(reading.ScenarioError, match=r"participation\.file: .*in\.csv .*No such file"):
-        read_inputs(result)
+        hash_input_files(result)
 
 
 def test_validate_reports_missing_file_when_client_count_is_unknown(

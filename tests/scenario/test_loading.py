@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import Scenario, dump, expand, from_dict, load, to_mapping
+from fedsim.scenario import Scenario, dump, expand_sweep, from_dict, load, to_mapping
 
 DIGITS = {
     "name": "x",
@@ -29,7 +29,7 @@ def write(folder: Path, text: str, name: str = "s.yaml") -> Path:
 
 
 def problems(error: pytest.ExceptionInfo[ScenarioError]) -> list[str]:
-    return [f"{p.key}: {p.message}" for p in error.value.problems]
+    return [f"{p.key}: {p.message}" for p in error.value.find_problems]
 
 
 def test_a_file_and_the_same_mapping_give_equal_scenarios(tmp_path: Path) -> None:
@@ -70,8 +70,8 @@ def test_numpy_numbers_tuples_and_paths_are_accepted() -> None:
 def test_values_that_cannot_be_written_as_yaml_are_rejected() -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict({**DIGITS, "seed": {1, 2}, 3: 4, "client": {"lr": lambda: 1}})
-    assert len(error.value.problems) == 3
-    assert {p.file for p in error.value.problems} == {"<dict>"}
+    assert len(error.value.find_problems) == 3
+    assert {p.file for p in error.value.find_problems} == {"<dict>"}
 
 
 def test_a_dumped_scenario_loads_back_equal_from_another_folder(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_a_dumped_scenario_loads_back_equal_from_another_folder(tmp_path: Path) 
 
 def test_a_sweep_makes_one_validated_scenario_for_each_combination_in_order(tmp_path: Path) -> None:
     text = TEXT + "strategy: {name: fedstale}\nsweep: {strategy.beta: [0, 0.5], seed: [1, 2, 3]}\n"
-    runs = expand(write(tmp_path, text))
+    runs = expand_sweep(write(tmp_path, text))
     assert [(run.strategy.beta, run.seed) for run in runs] == [(b, s) for b in (0.0, 0.5) for s in (1, 2, 3)]
     assert all(isinstance(run, Scenario) and run.sweep is None for run in runs)
-    assert expand(load(write(tmp_path, text))) == runs
+    assert expand_sweep(load(write(tmp_path, text))) == runs

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import dump, expand, from_dict, load, override, scenario_hash, sources
+from fedsim.scenario import dump, expand_sweep, from_dict, get_value_sources, load, override, scenario_hash
 from fedsim.strategies.gossip import Gossip
 
 BASE: dict[str, Any] = {
@@ -52,7 +52,7 @@ def test_override_with_kind_replaces_section(value: Any) -> None:
     result = from_dict(BASE, [("strategy", value)])
     assert result == from_dict({**BASE, "strategy": value})
     assert result == from_dict(BASE, [f"strategy={json.dumps(value)}"])
-    assert result == expand(from_dict({**BASE, "sweep": {"strategy": [value]}}))[0]
+    assert result == expand_sweep(from_dict({**BASE, "sweep": {"strategy": [value]}}))[0]
 
 
 def test_override_with_kind_replaces_nested_section() -> None:
@@ -152,10 +152,10 @@ def test_file_overrides_its_base(tmp_path: Path) -> None:
     scenario = load(child, ["rounds=7"])
     assert (scenario.name, scenario.rounds, scenario.strategy.name) == ("c", 7, "mifa")
     assert (scenario.client.lr, scenario.client.batch_size) == (0.25, 4)
-    result = sources(scenario)
+    result = get_value_sources(scenario)
     keys = ("name", "rounds", "client.lr", "client.batch_size", "client.momentum", "strategy.name", "strategy.init")
     assert [result[key].source for key in keys] == ["file", "--set", "file", "base", "default", "file", "default"]
-    place = result["client.batch_size"].place
+    place = result["client.batch_size"].location
     assert place is not None
     assert (Path(place.file).name, place.line) == ("base.yaml", 5)
 
@@ -193,7 +193,7 @@ def test_sweep_can_switch_strategy_and_recomputes_defaults() -> None:
     loaded = from_dict(
         {**BASE, "sweep": {"strategy": [{"name": "fedavg"}, {"name": "fedstale", "beta": 1}], "data.clients": [2, 9]}}
     )
-    runs = expand(loaded)
+    runs = expand_sweep(loaded)
     assert [(run.strategy.name, run.engine.nodes) for run in runs] == [
         ("fedavg", 2),
         ("fedavg", 4),
@@ -207,7 +207,7 @@ def test_sweep_can_switch_strategy_and_recomputes_defaults() -> None:
     "options", [["sweep.client.lr=[0.1, 0.5]"], ["sweep.client.lr=[0.1, 0.2]", "sweep.client.lr.1=0.5"]]
 )
 def test_override_can_set_sweep_values(options: list[str]) -> None:
-    assert [run.client.lr for run in expand(from_dict(BASE, options))] == [0.1, 0.5]
+    assert [run.client.lr for run in expand_sweep(from_dict(BASE, options))] == [0.1, 0.5]
 
 
 def test_switching_preset_replaces_values_of_dumped_preset() -> None:
@@ -219,13 +219,13 @@ def test_switching_preset_replaces_values_of_dumped_preset() -> None:
 def test_invalid_sweep_value_is_reported_once_with_location(tmp_path: Path) -> None:
     text = FILE + "sweep:\n  client.lr: [0.1, -1]\n  seed: [1, 2, 3]\n"
     with pytest.raises(ScenarioError) as error:
-        expand(write(tmp_path, "s.yaml", text))
-    assert [(p.line, p.column, p.key) for p in error.value.problems] == [(6, 20, "client.lr")]
+        expand_sweep(write(tmp_path, "s.yaml", text))
+    assert [(p.line, p.column, p.key) for p in error.value.find_problems] == [(6, 20, "client.lr")]
 
 
 def test_a_sweep_of_too_many_runs_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="makes 1,000,000 runs"):
-        expand(from_dict({**BASE, "sweep": {"seed": list(range(1000)), "rounds": list(range(1, 1001))}}))
+        expand_sweep(from_dict({**BASE, "sweep": {"seed": list(range(1000)), "rounds": list(range(1, 1001))}}))
 
 
 def test_switching_engine_keeps_nodes_and_hash() -> None:

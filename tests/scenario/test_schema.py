@@ -8,12 +8,12 @@ import yaml
 from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import json_schema, load, schema_text
+from fedsim.scenario import dump_json_schema, json_schema, load
 from fedsim.scenario.checks.triggers import list_checks
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 SHIPPED = sorted(SCENARIOS.rglob("*.yaml"))
-CHECKS_WITHOUT_FILES = tuple(check for check in list_checks() if check.asks.__name__ != "check_data_files")
+CHECKS_WITHOUT_FILES = tuple(check for check in list_checks() if check.function.__name__ != "check_data_files")
 VALIDATOR = Draft7Validator(json_schema())
 CORPUS = Path(__file__).parent / "corpus"
 
@@ -24,7 +24,7 @@ def test_the_schema_is_valid_json_schema() -> None:
 
 def test_schema_file_is_up_to_date() -> None:
     # Regenerate the file with `./check --write`.
-    assert json.loads((SCENARIOS / "schema.json").read_text()) == json.loads(schema_text())
+    assert json.loads((SCENARIOS / "schema.json").read_text()) == json.loads(dump_json_schema())
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)

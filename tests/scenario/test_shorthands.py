@@ -9,7 +9,7 @@ import pytest
 from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, sources
+from fedsim.scenario import dump, from_dict, get_value_sources, json_schema, load, scenario_hash
 
 VALIDATOR = Draft7Validator(json_schema())
 BASE: dict[str, Any] = {
@@ -73,7 +73,7 @@ def test_shorthand_merges_with_base_file(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text("extends: base.yaml\nstrategy: mifa\n")
     result = load(tmp_path / "s.yaml")
     assert (result.strategy.name, result.strategy.server_lr) == ("mifa", 0.5)
-    assert {key: sources(result)[f"strategy.{key}"].source for key in ("name", "server_lr")} == {
+    assert {key: get_value_sources(result)[f"strategy.{key}"].source for key in ("name", "server_lr")} == {
         "name": "file",
         "server_lr": "base",
     }

@@ -14,10 +14,10 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.scenario import dump, expand, from_dict, json_schema, load, scenario_hash, sources
+from fedsim.scenario import dump, expand_sweep, from_dict, get_value_sources, json_schema, load, scenario_hash
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.strategies import get_compared_entries, read_with_strategies
+from fedsim.study.strategies import get_compared_entries, load_with_strategies
 
 BASE: dict[str, Any] = {"name": "x", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
 SECTIONS = [
@@ -56,10 +56,10 @@ def test_an_override_replaces_either_spelling(written: str, key: str, tmp_path: 
     (tmp_path / "base.yaml").write_text(yaml.safe_dump(base))
     (tmp_path / "s.yaml").write_text(f"extends: base.yaml\nstrategy: {{{key}: population}}\n")
     by_option = from_dict(base, [f"strategy.{key}=population"])
-    (by_sweep,) = expand(base | {"sweep": {f"strategy.{key}": ["population"]}})
+    (by_sweep,) = expand_sweep(base | {"sweep": {f"strategy.{key}": ["population"]}})
     result = [by_option, by_sweep, read(base, {f"strategy__{key}": "population"}), load(tmp_path / "s.yaml")]
     assert set(map(scenario_hash, result)) == {scenario_hash(from_dict(POPULATION))}
-    assert sources(by_option)["strategy.normalise"].source == "--set"
+    assert get_value_sources(by_option)["strategy.normalise"].source == "--set"
 
 
 def test_strategy_options_and_variants_accept_normalize() -> None:
@@ -68,7 +68,7 @@ def test_strategy_options_and_variants_accept_normalize() -> None:
         {"name": "fedavg", "normalise": "population", "rounds": 3},
         {"name": "mine", "strategy.normalise": "population"},
     ]
-    result, expected = (get_compared_entries(read_with_strategies(BASE, one, [])) for one in (american(lines), lines))
+    result, expected = (get_compared_entries(load_with_strategies(BASE, one, [])) for one in (american(lines), lines))
     assert list(result) == list(expected)
     assert result[lines[0]] == FedAvg(normalise="population")
     assert result["mine"].scenario == expected["mine"].scenario
@@ -89,7 +89,7 @@ def test_baseline_and_tuning_accept_normalize(tmp_path: Path) -> None:
     )
     assert result.baseline == "fedavg:normalise=population"
     assert result.tuning is not None
-    assert list(result.tuning.kept) == [(result.baseline, "strategy.normalize")]
+    assert list(result.tuning.skip_reasons) == [(result.baseline, "strategy.normalize")]
 
 
 @pytest.mark.parametrize("rule", [FedAvg, FedVARP])
@@ -107,7 +107,7 @@ def test_constructors_accept_normalize(rule: Any) -> None:
 def test_normalize_is_rejected_when_ambiguous_or_unknown(strategy: dict[str, str]) -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | {"strategy": strategy})
-    assert [problem.key for problem in error.value.problems] == ["strategy.normalize"]
+    assert [problem.key for problem in error.value.find_problems] == ["strategy.normalize"]
 
 
 def test_a_plugins_own_normalize_option_is_not_renamed(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
-from fedsim.scenario import expand, from_dict
+from fedsim.engine.experiment import build_experiment
+from fedsim.scenario import expand_sweep, from_dict
 
 BASE: dict[str, Any] = {
     "name": "x",
@@ -22,7 +22,7 @@ BASE: dict[str, Any] = {
 def collect_errors(**sections: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | sections)
-    return [f"{problem.key}: {problem.message}" for problem in error.value.problems]
+    return [f"{problem.key}: {problem.message}" for problem in error.value.find_problems]
 
 
 @pytest.mark.parametrize("value", [1e-50, 1e39])
@@ -92,11 +92,11 @@ def test_stop_metric_that_run_never_reports_is_rejected(metric: str, why: str) -
     probe = {"probe": {"every": 1}} if "mimic" in metric else {}
     scenario = from_dict(BASE | probe | {"stop": {"metric": metric, "target": 0.5}})
     with pytest.raises(ScenarioError) as error:
-        build(scenario)
+        build_experiment(scenario)
     assert f"stop.metric: {metric} " in str(error.value)
     assert why in str(error.value)
     if probe:
-        build(from_dict(BASE | probe | {"stop": {"metric": "probe_variance.fedavg", "target": 0.5}}))
+        build_experiment(from_dict(BASE | probe | {"stop": {"metric": "probe_variance.fedavg", "target": 0.5}}))
 
 
 @pytest.mark.parametrize("values", [[1, 1, 2], [2, 1, 1.0], [[1], [1]], [{"a": 1}, {"a": 1}], ["x", "x"]])
@@ -114,5 +114,5 @@ def test_one_and_true_are_distinct_sweep_values() -> None:
 def test_equivalent_sweep_sections_are_rejected() -> None:
     averages = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedavg", "server_lr": 1.0}]
     with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is listed twice"):
-        expand({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})
-    assert len(expand({**BASE, "sweep": {"strategy": averages[:2], "seed": [1, 2]}})) == 4
+        expand_sweep({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})
+    assert len(expand_sweep({**BASE, "sweep": {"strategy": averages[:2], "seed": [1, 2]}})) == 4

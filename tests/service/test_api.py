@@ -69,8 +69,8 @@ def test_runs_are_filtered_and_paged(client: Client, store: Store) -> None:
     assert ids(text="%") == []
     assert ids(seed=2, status="running") == ["r2"]
     assert ids(status="failed") == []
-    tags.add(store, ["r1", "r2"], "archived", "no more")
-    tags.add(store, ["r3"], "best")
+    tags.add_tag(store, ["r1", "r2"], "archived", "no more")
+    tags.add_tag(store, ["r3"], "best")
     assert ids() == ["r0", "r3", "r4", "r5", "r6"]
     assert ids(tag="archived", text="more") == ["r1", "r2"]
     assert ids(text="BEST") == ["r3"]

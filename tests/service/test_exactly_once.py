@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy import create_engine, text
 
 from fedsim.metrics import Event, RunEnded
-from fedsim.metrics.sinks.remote import SPOOL, HttpSink
+from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.store.database import Store
 from tests.metrics.conftest import Server, done, started
 from tests.service.conftest import free_port
@@ -62,7 +62,7 @@ def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
 
     def writer(number: int) -> None:
         run = f"run-{number}"
-        spool = folder / run / SPOOL
+        spool = folder / run / SERVICE_SPOOL_FILE
         spool.parent.mkdir(parents=True)
         sink = HttpSink(url, spool)
         events: list[Event] = [started(run, rounds=ROUNDS), *(done(r, run) for r in range(1, ROUNDS + 1))]
@@ -87,10 +87,10 @@ def write_all(url: str, folder: Path, halfway: Callable[[], None]) -> None:
 def deliver_spools(url: str, folder: Path) -> None:
     """Start one more run next to the others, which delivers the events that remain in their spools."""
     (folder / "last").mkdir()
-    sink = HttpSink(url, folder / "last" / SPOOL)
+    sink = HttpSink(url, folder / "last" / SERVICE_SPOOL_FILE)
     sink.write([started("last")])
     sink.close()
-    assert list(folder.glob(f"*/{SPOOL}")) == []
+    assert list(folder.glob(f"*/{SERVICE_SPOOL_FILE}")) == []
 
 
 def check(store: Store) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from fedsim.metrics import Event
 from fedsim.metrics.event_json import to_json
-from fedsim.metrics.sinks.remote import SPOOL, HttpSink
+from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.service.app import create_app
 from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
@@ -120,12 +120,12 @@ def test_rejected_sink_warns_once_and_keeps_its_spool(
 ) -> None:
     events: list[Event] = [run_started("a"), round_done("a", 1), round_done("a", 2)]
     with listening(store, AccessRules(token=BOTH)) as address:
-        ours = HttpSink(address, tmp_path / "ours" / SPOOL, token=ALICE)
+        ours = HttpSink(address, tmp_path / "ours" / SERVICE_SPOOL_FILE, token=ALICE)
         (tmp_path / "ours").mkdir()
         ours.write(events[:2])
         ours.close()
         (tmp_path / "theirs").mkdir()
-        theirs = HttpSink(address, tmp_path / "theirs" / SPOOL, token=BOB)
+        theirs = HttpSink(address, tmp_path / "theirs" / SERVICE_SPOOL_FILE, token=BOB)
         for event in events:
             theirs.write([event])
             theirs._retry_at = 0.0
@@ -134,7 +134,7 @@ def test_rejected_sink_warns_once_and_keeps_its_spool(
     warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == 1
     assert re.search(r"\b403\b.*run a\b", warnings[0])
-    assert (tmp_path / "theirs" / SPOOL).read_text().splitlines()[1:] == [*map(to_json, events)]
+    assert (tmp_path / "theirs" / SERVICE_SPOOL_FILE).read_text().splitlines()[1:] == [*map(to_json, events)]
     assert store.runs()[0].round == 1
 
 
@@ -143,9 +143,9 @@ def test_rejection_is_reported_after_an_earlier_outage(
 ) -> None:
     store.write([run_started("a")])
     with listening(store, AccessRules(token=ALICE)) as address:
-        sink = HttpSink(f"http://{closed_address}", tmp_path / SPOOL, token=ALICE)
+        sink = HttpSink(f"http://{closed_address}", tmp_path / SERVICE_SPOOL_FILE, token=ALICE)
         sink.write([round_done("a", 1)])
-        sink._parts = HttpSink(address, tmp_path / "other" / SPOOL)._parts
+        sink._parts = HttpSink(address, tmp_path / "other" / SERVICE_SPOOL_FILE)._parts
         sink._retry_at = 0.0
         sink.tick()
         sink.close()

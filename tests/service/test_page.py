@@ -57,9 +57,11 @@ def tab(browser: Browser) -> Iterator[tuple[Page, list[str]]]:
     opened = context.new_page()
     opened.set_default_timeout(BUSY_MS)
     problems: list[str] = []
-    opened.on("console", lambda message: problems.append(message.text) if message.type != "log" else None)
-    opened.on("pageerror", lambda error: problems.append(str(error)))
-    opened.on("request", lambda request: problems.append(request.url) if not request.url.startswith(LOCAL) else None)
+    opened.window_lengths("console", lambda message: problems.append(message.text) if message.type != "log" else None)
+    opened.window_lengths("pageerror", lambda error: problems.append(str(error)))
+    opened.window_lengths(
+        "request", lambda request: problems.append(request.url) if not request.url.startswith(LOCAL) else None
+    )
     yield opened, problems
     context.close()
 
@@ -370,8 +372,8 @@ def test_a_new_run_appears_in_the_list(address: str, page: Page, filled: Store, 
     filled.write([run_started("new", name=SCRIPT)])
     expect(page.locator("tr[data-run]")).to_have_count(8)
     expect(page.get_by_role("link", name=SCRIPT)).to_have_count(1)
-    tags.add(filled, ["fedavg-1"], "best", "as in the paper")
-    tags.add(filled, ["new"], "archived")
+    tags.add_tag(filled, ["fedavg-1"], "best", "as in the paper")
+    tags.add_tag(filled, ["new"], "archived")
     page.reload()
     expect(page.locator("tr[data-run]")).to_have_count(7)
     numbers = page.locator("tr[data-run='fedstale-3']")

@@ -3,7 +3,7 @@
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fedsim.service.prometheus import MOST_RUNS
+from fedsim.service.prometheus import MAX_EXPORTED_RUNS
 from fedsim.store.database import Store
 from tests.service.conftest import Client, complete_run, evaluated, round_done, run_started
 
@@ -46,10 +46,10 @@ def test_a_run_is_exposed_with_its_last_values(client: Client, store: Store) -> 
 
 
 def test_labels_are_bounded_in_number_and_length(client: Client, store: Store) -> None:
-    store.write([run_started(f"r{k}", name="n" * 5000) for k in range(3 * MOST_RUNS)])
+    store.write([run_started(f"r{k}", name="n" * 5000) for k in range(3 * MAX_EXPORTED_RUNS)])
     found = samples(client)
-    assert len([key for key in found if key[0] == "fedsim_round"]) == MOST_RUNS
-    assert found["fedsim_runs", "running"] == 3 * MOST_RUNS
+    assert len([key for key in found if key[0] == "fedsim_round"]) == MAX_EXPORTED_RUNS
+    assert found["fedsim_runs", "running"] == 3 * MAX_EXPORTED_RUNS
     assert max(len(label) for key in found for label in key) <= 60
 
 

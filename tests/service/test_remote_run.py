@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.engine.run.run import execute
-from fedsim.metrics.sinks.remote import SPOOL
+from fedsim.engine.run.run import execute_run
+from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, AccessRules, listening
@@ -28,7 +28,7 @@ def test_remote_run_is_stored_completely(store: Store, tmp_path: Path, monkeypat
                 "metrics": {"service": address, "token_env": "LAB"},
             }
         )
-        run = execute(scenario, out=tmp_path / "elsewhere" / "one")
+        run = execute_run(scenario, out=tmp_path / "elsewhere" / "one")
     with Store(run.store, create=False) as own:
         assert store.values() == own.values()
         (ours,), (theirs,) = store.runs(), own.runs()
@@ -36,5 +36,5 @@ def test_remote_run_is_stored_completely(store: Store, tmp_path: Path, monkeypat
         assert ours.status == "completed"
         here, there = store.vectors(run.id, "participants"), own.vectors(run.id, "participants")
         assert all(np.array_equal(here[r], there[r]) for r in range(1, 31))
-    assert not (run.folder / SPOOL).exists()
+    assert not (run.folder / SERVICE_SPOOL_FILE).exists()
     assert TOKEN not in (run.folder / "scenario.yaml").read_text()

@@ -47,7 +47,7 @@ def test_token_count_does_not_depend_on_chunk_size(size: int) -> None:
     text = json.dumps([{"a": 'x\\"],[{', "b": "\\", "c": ["{", "}"]}, [], {}, [[]]]).encode()
     tally = JsonTokenCounter()
     for at in range(0, len(text), size):
-        tally.count_piece(text[at : at + size])
+        tally.count_chunk(text[at : at + size])
     assert tally.events == 4
 
 
@@ -110,7 +110,7 @@ def test_unfinished_request_times_out(address: str, monkeypatch: pytest.MonkeyPa
 
 
 def test_unfinished_requests_do_not_block_other_clients(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "connection_limit", lambda: 20)
+    monkeypatch.setattr(protocol, "compute_connection_limit", lambda: 20)
     monkeypatch.setattr(protocol.TimeoutProtocol, "request_s", 600)  # The half-open requests must not simply time out.
     held = [_open_unfinished_request(address) for _ in range(60)]
     assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200

@@ -167,7 +167,7 @@ def test_group_labels_are_always_unique() -> None:
 def test_long_scenarios_still_show_their_differences() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]
-    assert [(group.label, [*group.results]) for group in group_by_scenario(made)] == [
+    assert [(group.label, [*group.successful_run_ids]) for group in group_by_scenario(made)] == [
         ("beta=0", [0, 1]),
         ("beta=1", [0, 1]),
     ]

@@ -25,7 +25,7 @@ class Median(Rule):
 class Ranked(Median):
     """Weight the odd clients by their ids and by <delta_i, h_i>, so that a row in a wrong place changes the result."""
 
-    remembers = True
+    stores_updates = True
 
     def ask(self, state, cohort):
         return {"odd": ClientRows(cohort.clients % 2 == 1), "dots": ClientDots(cohort.clients + 1, "delta", "h")}

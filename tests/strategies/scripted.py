@@ -13,7 +13,7 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core import ClientHalf, Cohort, Layout, Population, Rule
+from fedsim.core import ClientHooks, Cohort, Layout, Population, Rule
 from fedsim.server.coordinator import RoundResult
 from fedsim.server.strategy import RuleStrategy
 
@@ -26,7 +26,7 @@ class ScriptedTrainer:
     It imitates two local steps at a learning rate of 0.1, each of which also applies a correction's gradient shift.
     """
 
-    carries = False
+    carries_batches = False
 
     def __init__(self, deltas: Deltas, size: int) -> None:
         self.deltas = deltas
@@ -45,16 +45,16 @@ class ScriptedTrainer:
         return 0.1 * steps
 
     def train_lanes(
-        self, params: Any, clients: Any, round: int, given: Any = None, **unused: Any
+        self, params: Any, clients: Any, round: int, build_adjustments: Any = None, **unused: Any
     ) -> Iterator[LaneResult]:
         for client in clients:
             delta = np.array([self.deltas(round, int(client))], np.float32)
-            if given is not None:
-                adjustments = given(np.array([client]))
-                shift = 0.0 if adjustments.shift is None else 0.1 * adjustments.shift
-                halfway = delta / 2 - shift
-                delta = adjustments.rate * (delta - 2 * shift - 0.1 * adjustments.pull * halfway)
-                delta = (delta if adjustments.start is None else delta + adjustments.start - params).astype(np.float32)
+            if build_adjustments is not None:
+                beside = build_adjustments(np.array([client]))
+                shift = 0.0 if beside.shift is None else 0.1 * beside.shift
+                away = delta / 2 - shift
+                delta = beside.rate * (delta - 2 * shift - 0.1 * beside.proximal_mu * away)
+                delta = (delta if beside.start is None else delta + beside.start - params).astype(np.float32)
             yield LaneResult(np.array([client]), delta, np.zeros(1), np.full(1, 2), np.ones(1, np.int64))
 
 
@@ -68,22 +68,22 @@ class ScriptedGrid(NodeGrid):
         nodes: int,
         dtype: Any = "float32",
         order: Callable[[list[Any]], list[Any]] = list,
-        halves: Sequence[ClientHalf] = (),
+        halves: Sequence[ClientHooks] = (),
     ) -> None:
         super().__init__(nodes)
         trainer: Any = ScriptedTrainer(deltas, size)
-        names = ["delta", *(name for half in halves for name in half.memories)]
+        names = ["delta", *(name for half in halves for name in half.stored_vectors)]
         self.nodes = [
-            Node(k, trainer, {name: Memory(size, dtype, name=name) for name in names}, halves=halves)
+            Node(k, trainer, {name: Memory(size, dtype, name=name) for name in names}, hooks=halves)
             for k in range(nodes)
         ]
         self.order = order
         self.waiting: dict[str, tuple[int, RecordDict]] = {}
 
-    def submit(self, batch: dict[str, Message]) -> None:
-        self.waiting.update({key: (self.node_of(m), m.content) for key, m in batch.items()})
+    def submit_messages(self, batch: dict[str, Message]) -> None:
+        self.waiting.update({key: (self.get_destination_node(m), m.content) for key, m in batch.items()})
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         calls = {key: self.waiting.pop(key) for key in message_ids}
         return {
             key: records.encode_reply(self.nodes[node].train(records.decode_task(content)))
@@ -130,11 +130,11 @@ def play(
         all_clients,
         lambda round: np.array(cohorts[(round - 1) % len(cohorts)], np.int64),
         nodes,
-        coarse=grid_options.get("dtype", "float32") != "float32",
+        has_rounded_memories=grid_options.get("dtype", "float32") != "float32",
     )
-    halves = [half for half in (rule, rule.corrected_by()) if half is not None and not half.idle]
+    halves = [half for half in (rule, rule.get_correction()) if half is not None and not half.has_no_hooks]
     grid = ScriptedGrid(deltas, size, nodes, halves=halves, **grid_options)
-    strategy.begin(np.zeros(size, np.float32) if start is None else np.asarray(start, np.float32))
+    strategy.initialize_state(np.zeros(size, np.float32) if start is None else np.asarray(start, np.float32))
     return advance(strategy, grid, range(1, len(cohorts) + 1)), strategy, grid
 
 
@@ -150,7 +150,7 @@ def advance(strategy: RuleStrategy, grid: NodeGrid, rounds: range) -> list[np.nd
 def play_on(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
     """Run one more round and return its result."""
     assert strategy.state is not None
-    model = arrays.record(params=strategy.state.params)
+    model = arrays.build_array_record(params=strategy.state.params)
     messages = strategy.configure_train(round, model, ConfigRecord(), grid)
     return strategy.step(round, grid.send_and_receive(messages))
 

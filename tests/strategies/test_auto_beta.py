@@ -13,7 +13,7 @@ import pytest
 import fedsim
 from fedsim.core import Cohort, Dot, LinearSum, ScenarioError
 from fedsim.scenario import from_dict
-from fedsim.strategies.fedstale import AutoBeta, FedStale
+from fedsim.strategies.fedstale import AutoBetaState, FedStale
 
 from .scripted import play, population
 
@@ -107,8 +107,8 @@ def test_moving_averages_and_beta_match_a_reference_loop() -> None:
     assert (auto.product, auto.square, auto.beta) == pytest.approx((top, bottom, beta), rel=1e-12)
 
 
-def test_beta_starts_at_one_half_and_is_clipped() -> None:
-    state = AutoBeta(0.0, 0.0, 0.5, True)
+def test_it_starts_at_one_half_and_stays_where_nothing_can_be_learnt() -> None:
+    state = AutoBetaState(0.0, 0.0, 0.5, True)
     assert state.advance(0.0, 0.0, 1.0).beta == 0.5
     estimated = state.advance(3.0, 4.0, 1.0)
     assert (estimated.product, estimated.square, estimated.beta) == pytest.approx((0.6, 0.8, 0.75))

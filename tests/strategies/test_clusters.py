@@ -66,7 +66,7 @@ def test_clusters_match_scipy() -> None:
         ({"clusters": 2}, 2, "maxclust"),
         ({"distance": 0.1, "clusters": 3}, 3, "maxclust"),
     ):
-        found, _ = Clustered(after=1, **options).cut(rows)
+        found, _ = Clustered(after=1, **options).compute_clusters(rows)
         assert (found + 1).tolist() == fclusterdata(rows, cut, criterion, method="ward").tolist()
 
 
@@ -81,7 +81,7 @@ def test_common_model_splits_into_one_model_per_cluster(tmp_path: Path) -> None:
 def test_step_size_decays_linearly_after_the_split(tmp_path: Path) -> None:
     rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=54, min=0.46))
     np.testing.assert_allclose(
-        [rule.pace(round) for round in (1, 10, 11, 12, 38, 65, 99)], [1, 1, 1, 0.99, 0.73] + 2 * [0.46]
+        [rule.get_server_lr_factor(round) for round in (1, 10, 11, 12, 38, 65, 99)], [1, 1, 1, 0.99, 0.73] + 2 * [0.46]
     )
     schedule = {"kind": "linear", "rounds": 1, "min": 0.46}
     arrays = models(POINTS | {"strategy": SPLIT | {"step_schedule": schedule}}, tmp_path / "run")
@@ -169,7 +169,7 @@ def test_opposite_labels_form_two_clusters_with_higher_accuracy(tmp_path: Path) 
     with open_for_reading(str(tmp_path / "bare")) as store:
         read = read_cluster_assignments(store, last["run"])
     assert read is not None
-    assert read.of.shape == (8, 2)
+    assert read.cluster_ids.shape == (8, 2)
     assert draw_clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
 
 

@@ -11,13 +11,20 @@ import pytest
 import yaml
 
 import fedsim
-from fedsim.conformance import CORRECTION_LAWS, LAWS, Problem, controls_are_means, play, reaches_the_optimum
+from fedsim.conformance import (
+    CORRECTION_CHECKS,
+    RULE_CHECKS,
+    QuadraticProblem,
+    check_reaches_optimum,
+    check_running_means,
+    simulate,
+)
 from fedsim.conformance.play import draw_bernoulli_cohorts, draw_single_client_cohorts
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
-from fedsim.core.client_hooks import Before, Given, Trained
+from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.scenario import from_dict
-from fedsim.strategies import corrections
+from fedsim.strategies import corrections, get_catalog
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
 from fedsim.strategies.corrections.fedadmm import FedADMM
 from fedsim.strategies.corrections.feddyn import FedDyn
@@ -91,9 +98,9 @@ def test_scaffnew_with_ef21_sends_its_first_update_uncompressed(tmp_path: Path) 
     assert found[0] == found[1]
 
 
-def test_control_variates_match_a_hand_calculation() -> None:
-    *_, last = play(FedAvg(correction=Scaffold()), Problem(), COHORTS)
-    assert last.correction.mean[0] == pytest.approx(-0.38537134, abs=1e-8)
+def test_controls_are_as_worked_out_by_hand() -> None:
+    *_, last = simulate(FedAvg(correction=Scaffold()), QuadraticProblem(), COHORTS)
+    assert last.correction_state.mean[0] == pytest.approx(-0.38537134, abs=1e-8)
     assert last.memories["control"].ravel().tolist() == pytest.approx([2.84979552, -3.62053819], abs=1e-8)
 
 
@@ -109,22 +116,24 @@ EXACT: dict[str, Rule] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", mark_full_except(EXACT, "scaffold", "feddyn", "amplified"))
-def test_optimum_is_reached_under_partial_participation(rule: Rule) -> None:
-    assert reaches_the_optimum(rule).holds
+@pytest.mark.parametrize("rule", EXACT.values(), ids=EXACT.keys())
+def test_the_optimum_is_reached_whoever_comes(rule: Rule) -> None:
+    assert check_reaches_optimum(rule).holds
 
 
-def test_fedavg_misses_the_optimum_even_with_full_participation() -> None:
-    *_, last = play(FedAvg(), Problem(), [[0, 1]] * 500)
+def test_fedavg_stalls_elsewhere_even_with_everybody() -> None:
+    *_, last = simulate(FedAvg(), QuadraticProblem(), [[0, 1]] * 500)
     assert float(last.params[0]) == pytest.approx(2.914285714, abs=1e-9)
-    assert not reaches_the_optimum(FedAvg()).holds
+    assert not check_reaches_optimum(FedAvg()).holds
 
 
-def test_scaffnew_and_fedadmm_reach_the_optimum_in_their_papers_settings() -> None:
-    *_, met = play(FedAvg(correction=Scaffnew()), Problem(steps=1), [[0, 1]] * 1500)
-    *_, whole = play(FedAvg(correction=FedADMM()), Problem(), [[0, 1]] * 1500)
+def test_scaffnew_and_fedadmm_reach_it_where_their_papers_say() -> None:
+    *_, met = simulate(FedAvg(correction=Scaffnew()), QuadraticProblem(steps=1), [[0, 1]] * 1500)
+    *_, whole = simulate(FedAvg(correction=FedADMM()), QuadraticProblem(), [[0, 1]] * 1500)
     # eta = |S| / N keeps the model at the mean of what all clients have sent
-    *_, part = play(FedAvg(correction=FedADMM(), server_lr=0.5), Problem(), draw_single_client_cohorts(1500, 2, 7))
+    *_, part = simulate(
+        FedAvg(correction=FedADMM(), server_lr=0.5), QuadraticProblem(), draw_single_client_cohorts(1500, 2, 7)
+    )
     assert [float(last.params[0]) for last in (met, whole, part)] == pytest.approx([3.0] * 3, abs=1e-9)
 
 
@@ -175,8 +184,8 @@ class DividesByCohort(Scaffold):
 class NeverApplied(Scaffold):
     """Stores control variates, but never adds them to a gradient."""
 
-    def begin(self, lane: Before) -> Given:
-        return Given()
+    def before_training(self, lane: HookInputs) -> TrainingAdjustments:
+        return TrainingAdjustments()
 
 
 FAULTS: dict[str, tuple[Correction, set[str]]] = {
@@ -189,34 +198,35 @@ FAULTS: dict[str, tuple[Correction, set[str]]] = {
 @pytest.mark.parametrize("fault", mark_full_except(list(FAULTS), "adds c_i"))
 def test_wrong_scaffold_fails_the_expected_checks(fault: str) -> None:
     correction, broken = FAULTS[fault]
-    verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_LAWS]
-    assert {verdict.law for verdict in verdicts if not verdict.holds} == broken
+    verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_CHECKS]
+    assert {verdict.name for verdict in verdicts if not verdict.holds} == broken
 
 
 @pytest.mark.full
 def test_wrong_divisor_is_found_by_the_mean_check_although_it_converges() -> None:
     rule = FedAvg(correction=DividesByCohort())
-    *_, last = play(rule, Problem(), draw_single_client_cohorts(1500, 2, 7))
+    *_, last = simulate(rule, QuadraticProblem(), draw_single_client_cohorts(1500, 2, 7))
     assert float(last.params[0]) == pytest.approx(3.0, abs=1e-9)
-    assert not controls_are_means(rule).holds
-    *_, last = play(rule, Problem(), draw_bernoulli_cohorts(1500, 2, 0.5, 7))
+    assert not check_running_means(rule).holds
+    *_, last = simulate(rule, QuadraticProblem(), draw_bernoulli_cohorts(1500, 2, 0.5, 7))
     assert abs(float(last.params[0]) - 3.0) > 1e-3
 
 
 # --- conformance checks --------------------------------------------------------------------------------------------
 
-CORRECTIONS = {name: kind() for name, kind in corrections.catalogue().items()}
-COMPOSED: dict[str, Rule] = {
+RULES = {name: kind() for name, kind in get_catalog().items() if issubclass(kind, Rule)}
+CORRECTIONS = {name: kind() for name, kind in corrections.get_catalog().items()}
+COMPOSED: dict[str, Rule] = RULES | {
     f"{rule.name}-{name}": type(rule)(correction=correction)
     for rule in (FedAvg(), FedAU(), FedStale(), MIFA())
     for name, correction in CORRECTIONS.items()
 }
 
 
-@pytest.mark.parametrize("rule", mark_full_except(COMPOSED, *(f"fedstale-{name}" for name in CORRECTIONS)))
-def test_rule_with_correction_passes_the_conformance_checks(rule: Rule) -> None:
-    assert [verdict for law in LAWS if not (verdict := law(rule)).holds] == []
-    assert [verdict for law in CORRECTION_LAWS[:2] if not (verdict := law(rule)).holds] == []
+@pytest.mark.parametrize("rule", COMPOSED.values(), ids=COMPOSED.keys())
+def test_every_rule_under_every_correction_keeps_the_laws_of_rules(rule: Rule) -> None:
+    assert [verdict for law in RULE_CHECKS if not (verdict := law(rule)).holds] == []
+    assert [verdict for law in CORRECTION_CHECKS[:2] if not (verdict := law(rule)).holds] == []
 
 
 ZERO_STRENGTH: dict[str, Correction] = {
@@ -230,17 +240,17 @@ ZERO_STRENGTH: dict[str, Correction] = {
 @pytest.mark.parametrize("rule", [FedAvg(), FedAU(), FedStale(), MIFA()], ids=lambda rule: rule.name)
 def test_correction_of_zero_strength_changes_nothing(rule: Rule, correction: str) -> None:
     alone, with_it = (
-        list(play(one, Problem(), [*COHORTS, [], *COHORTS]))
-        for one in (rule, type(rule)(correction=ZERO_STRENGTH[correction]))
+        list(simulate(one, QuadraticProblem(), [*COHORTS, [], *COHORTS]))
+        for one in (rule, type(rule)(correction=NOTHING[correction]))
     )
     assert [now.params.tobytes() for now in alone] == [now.params.tobytes() for now in with_it]
 
 
 @pytest.mark.parametrize("rule", [MIFA(correction=FedDyn()), FedAvg(correction=FedDyn())], ids=["mifa", "fedavg"])
-def test_feddyn_changes_nothing_in_an_empty_round(rule: Rule) -> None:
-    *_, before, after = play(rule, Problem(), [[0], [1], [0, 1], []])
+def test_nobody_moves_nothing_under_feddyn(rule: Rule) -> None:
+    *_, before, after = simulate(rule, QuadraticProblem(), [[0], [1], [0, 1], []])
     assert after.params.tobytes() == before.params.tobytes()
-    assert after.correction.h.tobytes() == before.correction.h.tobytes()
+    assert after.correction_state.h.tobytes() == before.correction_state.h.tobytes()
     assert after.memories["gradient"].tobytes() == before.memories["gradient"].tobytes()
 
 
@@ -250,15 +260,15 @@ ZEROS = {name: np.zeros(1) for name in ("moved", "augmented", "gain")}
 @pytest.mark.parametrize("correction", [FedDyn(), FedADMM(), AmplifiedScaffold(factor=2.0)], ids=lambda one: one.name)
 def test_correction_does_not_move_the_model_while_the_rule_waits(correction: Correction) -> None:
     rule = MIFA(init="wait", correction=correction, server_weight_decay=0.1)
-    assert len({now.params.tobytes() for now in play(rule, Problem(), [[0], [0], []])}) == 1
-    last = [*play(rule, Problem(), [[0], [0], []])][-1]
-    _, update = correction.step(last.correction, Cohort(4, np.array([0])), ZEROS, None)
+    assert len({now.params.tobytes() for now in simulate(rule, QuadraticProblem(), [[0], [0], []])}) == 1
+    last = [*simulate(rule, QuadraticProblem(), [[0], [0], []])][-1]
+    _, update = correction.step(last.correction_state, Cohort(4, np.array([0])), ZEROS, None)
     assert update is None
-    assert len({now.params.tobytes() for now in play(rule, Problem(), [[0], [1]])}) == 2
+    assert len({now.params.tobytes() for now in simulate(rule, QuadraticProblem(), [[0], [1]])}) == 2
 
 
-def test_control_variate_is_unchanged_while_its_client_is_absent() -> None:
-    moments = list(play(FedAvg(correction=Scaffold()), Problem(), [[0], [1], [1], [], [1], [0]]))
+def test_a_client_comes_back_to_what_it_left_however_long_it_was_away() -> None:
+    moments = list(simulate(FedAvg(correction=Scaffold()), QuadraticProblem(), [[0], [1], [1], [], [1], [0]]))
     kept = {now.memories["control"][0].tobytes() for now in moments[1:6]}
     assert len(kept) == 1
     assert moments[6].memories["control"][0].tobytes() not in kept
@@ -266,15 +276,19 @@ def test_control_variate_is_unchanged_while_its_client_is_absent() -> None:
 
 def test_amplified_scaffold_recomputes_its_mean_at_any_point_of_a_period() -> None:
     correction = AmplifiedScaffold(period=4)
-    for now in play(FedAvg(correction=correction), Problem(), [*COHORTS, *COHORTS]):
-        anew = correction.regrouped(now.correction, lambda name, weights, now=now: weights @ now.memories[name])
-        assert anew.mean == pytest.approx(now.correction.mean, abs=1e-12)
+    for now in simulate(FedAvg(correction=correction), QuadraticProblem(), [*COHORTS, *COHORTS]):
+        anew = correction.update_after_reclustering(
+            now.correction_state, lambda name, weights, now=now: weights @ now.memories[name]
+        )
+        assert anew.mean == pytest.approx(now.correction_state.mean, abs=1e-12)
 
 
 def test_scaffold_keeps_its_control_where_no_step_was_taken() -> None:
-    lane = Before(3, np.zeros(1), {"control": np.array([[2.0], [2.0]])}, np.ones(2, bool), {"c": np.ones(1)}, {}, 0.1)
-    trained = Trained(np.array([[-0.5], [0.0]]), np.array([5, 0]), np.array([0.5, 0.0]))
-    assert Scaffold().remember(lane, trained)["control"].ravel().tolist() == [2.0, 2.0]
+    lane = HookInputs(
+        3, np.zeros(1), {"control": np.array([[2.0], [2.0]])}, np.ones(2, bool), {"c": np.ones(1)}, {}, 0.1
+    )
+    trained = TrainedClients(np.array([[-0.5], [0.0]]), np.array([5, 0]), np.array([0.5, 0.0]))
+    assert Scaffold().after_training(lane, trained)["control"].ravel().tolist() == [2.0, 2.0]
 
 
 # --- invalid settings ----------------------------------------------------------------------------------------------

@@ -11,11 +11,11 @@ import torch
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.client_hooks import Pace
+from fedsim.core.client_hooks import AdaptiveLrSettings
 from fedsim.engine.run.run import resume
-from fedsim.optimizers.pacing import AdaptiveRates
+from fedsim.optimizers.pacing import AdaptiveLrScheduler
 from fedsim.scenario import from_dict
-from fedsim.strategies.corrections.fedhyper import FedHyper, StartingRate
+from fedsim.strategies.corrections.fedhyper import ClientLrState, FedHyper
 
 from .cases import mark_full_except
 from .through_yaml import ONE, points
@@ -31,7 +31,7 @@ def factor_after(*updates: list[float], bound: float = 3.0) -> float:
         state, same = rule.step(state, COHORT, {}, np.array(update))
         assert same is not None
         assert same.tolist() == update
-    return rule.order(state, COHORT).rate
+    return rule.build_instructions(state, COHORT).lr_factor
 
 
 def test_first_and_orthogonal_updates_keep_the_rate() -> None:
@@ -46,8 +46,8 @@ def test_agreeing_updates_raise_the_rate_and_opposing_ones_lower_it() -> None:
     assert factor_after([9.0, 0.0], [9.0, 0.0], bound=1.0) == 1.0
 
 
-def test_round_without_an_update_keeps_the_state() -> None:
-    rule, state = FedHyper(), StartingRate(1.5, np.ones(2))
+def test_a_round_that_moves_nothing_is_passed_over() -> None:
+    rule, state = FedHyper(), ClientLrState(1.5, np.ones(2))
     assert rule.step(state, Cohort(2, np.zeros(0, np.int64)), {}, None) == (state, None)
     assert rule.step(state, COHORT, {}, None) == (state, None)
 
@@ -121,7 +121,7 @@ strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: aut
 
 def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:
     def rates(*gradients: list[float], last: Any = None) -> list[float]:
-        pacing = AdaptiveRates(Pace(3.0, 0.2, last), 1.0)
+        pacing = AdaptiveLrScheduler(AdaptiveLrSettings(3.0, 0.2, last), 1.0)
         return [float(pacing.compute_factors([torch.tensor([one])])) for one in gradients]
 
     assert rates([5.0, 0.0], [0.0, 7.0]) == [1.0, 1.0]
@@ -131,10 +131,10 @@ def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:
     assert rates([1.0, 0.0], [0.5, 0.0], last=np.array([1.0, 0.0])) == pytest.approx([1.0, 1.4])
 
 
-def test_last_update_is_sent_only_if_the_step_rule_uses_it() -> None:
-    state = StartingRate(1.0, np.ones(2))
+def test_the_last_update_goes_down_only_where_steps_look_at_it() -> None:
+    state = ClientLrState(1.0, np.ones(2))
     for form, epsilon, wanted in (("sl", None, []), ("cl", 0.0, []), ("cl", None, ["last"]), ("both", 0.1, ["last"])):
-        assert [*FedHyper(form=form, epsilon=epsilon).order(state, COHORT).shared] == wanted
+        assert [*FedHyper(form=form, epsilon=epsilon).build_instructions(state, COHORT).shared] == wanted
 
 
 @pytest.mark.slow

@@ -10,47 +10,49 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.core import Cohort, LocalWork, Population
+from fedsim.core import Cohort, LocalTrainingConfig, Population
 from fedsim.optimizers.schedules.inverse_sqrt import InverseSqrt
 from fedsim.strategies.fednova import FedNova
 
 STEPS, WEIGHTS = np.array([2, 9, 5]), np.array([0.5, 0.3, 0.2])
 
 
-def coefficients(work: LocalWork, round: int = 1) -> Any:
+def coefficients(work: LocalTrainingConfig, round: int = 1) -> Any:
     """Return the coefficient of each client's delta in the update."""
     rule, cohort = FedNova(), Cohort(round, np.arange(3))
-    population = Population(STEPS, WEIGHTS, steps=STEPS, work=work)
+    population = Population(STEPS, WEIGHTS, steps=STEPS, local_training=work)
     return rule.step(population, cohort, {"update": rule.ask(population, cohort)["update"].fresh})[1]
 
 
 def test_momentum_has_the_closed_form_of_the_paper() -> None:
     norms = (STEPS - 0.9 * (1 - 0.9**STEPS) / 0.1) / 0.1
-    np.testing.assert_allclose(coefficients(LocalWork(momentum=0.9)), (WEIGHTS @ norms) * WEIGHTS / norms, rtol=1e-12)
+    np.testing.assert_allclose(
+        coefficients(LocalTrainingConfig(momentum=0.9)), (WEIGHTS @ norms) * WEIGHTS / norms, rtol=1e-12
+    )
 
 
 @pytest.mark.parametrize(("round", "lr"), [(1, 0.2), (3, 0.05)])
 def test_a_proximal_term_has_the_closed_form_at_the_rate_of_the_round(round: int, lr: float) -> None:
     norms = (1 - (1 - lr * 1.5) ** STEPS) / (lr * 1.5)
-    found = coefficients(LocalWork(lr=0.2, lr_decay=0.5, proximal_mu=1.5), round)
+    found = coefficients(LocalTrainingConfig(lr=0.2, lr_decay=0.5, proximal_mu=1.5), round)
     np.testing.assert_allclose(found, (WEIGHTS @ STEPS) * WEIGHTS / norms, rtol=1e-12)
 
 
 @pytest.mark.parametrize(
     "work",
     [
-        LocalWork(momentum=0.8, nesterov=True),
-        LocalWork(momentum=0.5, proximal_mu=0.7),
-        LocalWork(schedule=InverseSqrt(by="step")),
+        LocalTrainingConfig(momentum=0.8, nesterov=True),
+        LocalTrainingConfig(momentum=0.5, proximal_mu=0.7),
+        LocalTrainingConfig(schedule=InverseSqrt(by="step")),
     ],
 )
-def test_a_client_counts_by_its_weight_under_a_constant_gradient(work: LocalWork) -> None:
+def test_a_client_counts_by_its_weight_under_a_constant_gradient(work: LocalTrainingConfig) -> None:
     deltas = []
     for steps in STEPS:
         w = torch.zeros((), dtype=torch.float64, requires_grad=True)
         optimizer = torch.optim.SGD([w], lr=work.lr, momentum=work.momentum, nesterov=work.nesterov)
         for step in range(1, steps + 1):
-            optimizer.param_groups[0]["lr"] = work.rate(1, step)
+            optimizer.param_groups[0]["lr"] = work.get_lr(1, step)
             optimizer.zero_grad()
             torch.autograd.backward(w + work.proximal_mu / 2 * w**2)
             optimizer.step()
@@ -59,8 +61,8 @@ def test_a_client_counts_by_its_weight_under_a_constant_gradient(work: LocalWork
     np.testing.assert_allclose(shares / shares.sum(), WEIGHTS, rtol=1e-12)
 
 
-@pytest.mark.parametrize("work", [LocalWork(optimizer="adam"), LocalWork(lr=0.0, proximal_mu=1.0)])
-def test_other_solvers_are_normalized_by_their_steps(work: LocalWork) -> None:
+@pytest.mark.parametrize("work", [LocalTrainingConfig(optimizer="adam"), LocalTrainingConfig(lr=0.0, proximal_mu=1.0)])
+def test_other_solvers_are_normalized_by_their_steps(work: LocalTrainingConfig) -> None:
     np.testing.assert_allclose(coefficients(work), (WEIGHTS @ STEPS) * WEIGHTS / STEPS, rtol=1e-12)
 
 

@@ -12,8 +12,8 @@ from torch.nn.functional import log_softmax
 
 import fedsim
 from fedsim.clients.training import Trainer
-from fedsim.core import Cohort, LocalWork, Population, ScenarioError
-from fedsim.core.client_hooks import Before, Trained
+from fedsim.core import Cohort, LocalTrainingConfig, Population, ScenarioError
+from fedsim.core.client_hooks import HookInputs, TrainedClients
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
 from fedsim.models.linear import Linear
@@ -25,7 +25,7 @@ from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.mse import Mse
 
-LANE = Before(1, np.zeros(2), {}, np.zeros(2, bool), {}, {})
+LANE = HookInputs(1, np.zeros(2), {}, np.zeros(2, bool), {}, {})
 
 
 def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: Any = None) -> np.ndarray:
@@ -36,7 +36,7 @@ def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: 
     cohort, delta = Cohort(1, np.arange(len(counts))), np.asarray(models, float) - x
     ones = np.ones(len(counts), np.int64)
     made = {"delta": delta}
-    made |= rule.remember(LANE, Trained(delta, ones, np.ones(len(ones)), fisher=np.asarray(information, float)))
+    made |= rule.remember(LANE, TrainedClients(delta, ones, np.ones(len(ones)), fisher=np.asarray(information, float)))
     state = rule.start(x.astype(np.float32), crowd)
     sums = {name: one.fresh @ made[one.of] for name, one in rule.ask(state, cohort).items()}
     return np.asarray(x + rule.step(state, cohort, sums)[1])
@@ -93,7 +93,7 @@ def test_information_is_the_expectation_over_all_classes() -> None:
 
 def test_fisher_information_does_not_depend_on_other_clients() -> None:
     data = Digits(clients=5).load(1, "")
-    trainer = Trainer(Linear(), LocalWork(local_steps=1, lr=0.1), data, 1)
+    trainer = Trainer(Linear(), LocalTrainingConfig(local_steps=1, lr=0.1), data, 1)
     start = trainer.create_initial_model()
     deltas = np.random.default_rng(0).normal(size=(3, len(start))).astype(np.float32) * 0.1
     together = trainer.compute_fisher(start, deltas, np.array([0, 2, 3]))

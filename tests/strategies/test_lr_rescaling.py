@@ -31,9 +31,11 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def start_strategy(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
-    strategy = RuleStrategy(rule, population(N, P), lambda r: np.array(COHORTS[r - 1], np.int64), 2, rates=rates)
-    strategy.begin(np.zeros(D, np.float32))
+def begun(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
+    strategy = RuleStrategy(
+        rule, population(N, P), lambda r: np.array(COHORTS[r - 1], np.int64), 2, learning_rates=rates
+    )
+    strategy.initialize_state(np.zeros(D, np.float32))
     return strategy, ScriptedGrid(noise, D, 2)
 
 
@@ -43,11 +45,11 @@ def test_update_equals_its_coefficients_times_the_sent_deltas(rule: Rule) -> Non
     sent = np.zeros((N, D))
     for round, clients in enumerate(COHORTS, start=1):
         outcome = play_on(strategy, grid, round)
-        assert outcome.used is not None
-        assert outcome.used.stale is not None
+        assert outcome.coefficients is not None
+        assert outcome.coefficients.stale is not None
         assert outcome.update is not None
         deltas = np.array([noise(round, c) for c in clients], np.float32).reshape(-1, D)
-        expected = outcome.used.fresh @ deltas + outcome.used.stale @ sent
+        expected = outcome.coefficients.fresh @ deltas + outcome.coefficients.stale @ sent
         np.testing.assert_allclose(outcome.update, expected, atol=1e-13)
         sent[clients] = deltas
 

@@ -12,7 +12,7 @@ from ray import cloudpickle
 
 from fedsim.backends import arrays, pickling, records
 from fedsim.core import Failure, LinearSum, Reply, Task
-from fedsim.core.client_hooks import Order
+from fedsim.core.client_hooks import ClientInstructions
 from fedsim.core.sums import Dot, plan_sums
 
 AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
@@ -20,14 +20,14 @@ AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 
 @pytest.mark.parametrize("pickler", [None, pickle, cloudpickle], ids=["plain", "pickle", "cloudpickle"])
 @pytest.mark.parametrize("stale", [None, -AWKWARD], ids=["fresh", "fresh-and-stale"])
-def test_task_survives_encoding(pickler: object, stale: np.ndarray | None) -> None:
-    pickling.register()
+def test_a_task_comes_out_as_it_went_in(pickler: object, stale: np.ndarray | None) -> None:
+    pickling.register_record_picklers()
     params = np.arange(3, dtype=np.float32)
     sums = {"update": LinearSum(AWKWARD), "innovation": LinearSum(AWKWARD[::-1].copy(), stale, stored=True)}
-    task = Task(7, params, np.array([2, 5, 2**40, 2**62]), sums, remember=True, attempt=2)
-    content = records.encode_task(task, arrays.record(params=params))
+    task = Task(7, params, np.array([2, 5, 2**40, 2**62]), sums, store_updates=True, attempt=2)
+    content = records.encode_task(task, arrays.build_array_record(params=params))
     found = records.decode_task(content if pickler is None else pickler.loads(pickler.dumps(content)))
-    assert (found.round, found.remember, found.attempt) == (7, True, 2)
+    assert (found.round, found.store_updates, found.attempt) == (7, True, 2)
     assert found.clients.tolist() == task.clients.tolist()
     assert found.params.tobytes() == params.tobytes()
     assert list(found.sums) == ["update", "innovation"]
@@ -43,20 +43,26 @@ def test_task_survives_encoding(pickler: object, stale: np.ndarray | None) -> No
 @pytest.mark.parametrize("given", [np.array([5, 7]), np.array([5, 7], np.float32), [5, 7]])
 def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
     sums = {"sum": LinearSum(given, stale=given), "dot": Dot(given)}
-    sent = plan_sums(sums, 2, coarse=False, variance=False).sent
-    task = Task(1, np.zeros(1, np.float32), np.array([0, 1]), sent, order=Order(numbers={"visits": given}))
-    found = records.decode_task(records.encode_task(task, arrays.record(params=task.params)))
+    sent = plan_sums(sums, 2, rounds_stored=False, needs_cohort_sum=False).requests
+    task = Task(
+        1,
+        np.zeros(1, np.float32),
+        np.array([0, 1]),
+        sent,
+        instructions=ClientInstructions(per_client={"visits": given}),
+    )
+    found = records.decode_task(records.encode_task(task, arrays.build_array_record(params=task.params)))
     arrived = [
         found.sums["sum"].fresh,
         found.sums["sum"].stale,
         found.sums["dot"].weights,
-        found.order.numbers["visits"],
+        found.instructions.per_client["visits"],
     ]
     assert np.array_equal(arrived, [[5, 7]] * 4)
 
 
-def test_reply_survives_encoding() -> None:
-    pickling.register()
+def test_a_reply_comes_out_as_it_went_in() -> None:
+    pickling.register_record_picklers()
     failure = Failure(4, "raised", "Traceback ...\nValueError: ünsound")
     reply = Reply(1, 7, np.array([3, 9]), {"update": AWKWARD}, {"loss": 1 / 3}, (failure,), {"train": 0.1})
     found = records.decode_reply(pickle.loads(pickle.dumps(records.encode_reply(reply))))
@@ -68,13 +74,13 @@ def test_reply_survives_encoding() -> None:
 def test_empty_task_and_empty_reply_survive_encoding() -> None:
     params = np.zeros(1, np.float32)
     task = Task(1, params, np.array([0]), {})
-    assert records.decode_task(records.encode_task(task, arrays.record(params=params))).sums == {}
+    assert records.decode_task(records.encode_task(task, arrays.build_array_record(params=params))).sums == {}
     empty = Reply(0, 1, np.zeros(0, np.int64), {"update": np.zeros(1)})
     assert records.decode_reply(records.encode_reply(empty)).clients.tolist() == []
 
 
-def test_unpickled_record_still_validates_its_values() -> None:
-    pickling.register()
+def test_an_unpickled_record_still_checks_what_is_put_into_it() -> None:
+    pickling.register_record_picklers()
     record = pickle.loads(pickle.dumps(RecordDict({"told": ConfigRecord({"round": 1})})))
     with pytest.raises(TypeError):
         record["told"]["round"] = object()
@@ -83,6 +89,6 @@ def test_unpickled_record_still_validates_its_values() -> None:
 
 
 def test_records_are_small_when_pickled() -> None:
-    pickling.register()
+    pickling.register_record_picklers()
     content = RecordDict({"told": ConfigRecord({"round": 1})})
     assert len(cloudpickle.dumps(content)) < 200

@@ -10,13 +10,13 @@ import pytest
 from safetensors.numpy import save_file
 
 import fedsim
-from fedsim.conformance import Problem, play
+from fedsim.conformance import QuadraticProblem, simulate
 from fedsim.core import Cohort, ScenarioError
 from fedsim.core.client_hooks import OWN_MODEL
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedpbc import FedPBC
 from fedsim.strategies.fedstale import FedStale
-from fedsim.strategies.fedsteer import FedSteer, pursue_matches
+from fedsim.strategies.fedsteer import FedSteer, select_by_matching_pursuit
 
 from .cases import mark_full_except
 from .scripted import population
@@ -84,7 +84,7 @@ def test_trajectory_matches_reference_values(tmp_path, strategy, expected):
 
 def test_the_mean_of_the_clients_models_under_fedpbc():
     cohorts, means = [[0], [1], [0, 1], [0], [0, 1]], []
-    for moment, cohort in zip(list(play(FedPBC(), Problem(), cohorts))[1:], cohorts, strict=True):
+    for moment, cohort in zip(list(simulate(FedPBC(), QuadraticProblem(), cohorts))[1:], cohorts, strict=True):
         models = moment.memories[OWN_MODEL].copy()
         models[cohort] = moment.params  # The participants store the average when the next round begins.
         means.append(models.mean())
@@ -93,8 +93,8 @@ def test_the_mean_of_the_clients_models_under_fedpbc():
 
 def test_per_client_betas_match_reference_values():
     rule = FedStale(beta="per_client", probabilities=(0.8, 0.6))
-    *_, last = play(rule, Problem(), [[0], [1], [0, 1], [0], [0, 1]])
-    assert last.rule.betas == pytest.approx([1.0, 0.83037086], abs=1e-8)
+    *_, last = simulate(rule, QuadraticProblem(), [[0], [1], [0, 1], [0], [0, 1]])
+    assert last.rule_state.betas == pytest.approx([1.0, 0.83037086], abs=1e-8)
 
 
 @pytest.mark.parametrize(("refit", "expected"), [("after", [3.5, 1.0]), ("before", [8 / 3, 1.0])])
@@ -139,7 +139,10 @@ def test_matching_pursuit_chooses_the_clients_that_the_authors_code_chooses():
     known = AUTHORS["fedsteer"]["selection"]
     candidates, targets, sizes, p = (np.array(known[k]) for k in ("candidates", "targets", "sizes", "probabilities"))
     for ridge, chosen in known["chosen"].items():
-        assert pursue_matches(candidates, targets, (sizes / sizes.sum()) ** 2 / p, 5, float(ridge)).tolist() == chosen
+        assert (
+            select_by_matching_pursuit(candidates, targets, (sizes / sizes.sum()) ** 2 / p, 5, float(ridge)).tolist()
+            == chosen
+        )
 
 
 def test_the_core_is_chosen_until_it_is_full_and_the_candidates_are_then_dropped():

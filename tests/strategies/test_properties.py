@@ -15,11 +15,11 @@ from annotated_types import Ge, Le
 
 from fedsim.core import Cohort, Population, Rule
 from fedsim.core.coefficients import compute_coefficients
-from fedsim.core.state import flatten, restore
+from fedsim.core.state import flatten_state, restore_state
 from fedsim.optimizers.server import Adam
-from fedsim.optimizers.server import catalogue as transforms
+from fedsim.optimizers.server import get_catalog as transforms
 from fedsim.optimizers.server.amplify import Amplify
-from fedsim.strategies import catalogue
+from fedsim.strategies import get_catalog
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -33,7 +33,7 @@ N, D = 5, 7
 P = (1.0, 0.3, 0.5, 0.9, 0.2)
 A = (0.1, 0.2, 0.3, 0.15, 0.25)
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4]]
-RULES = {name: cls() for name, cls in catalogue().items() if issubclass(cls, Rule)}
+RULES = {name: cls() for name, cls in get_catalog().items() if issubclass(cls, Rule)}
 PROXIMAL = {"fedprox"}
 """Rules that change the updates that clients send."""
 FORMS: dict[str, Rule] = {
@@ -53,7 +53,7 @@ FORMS: dict[str, Rule] = {
     "fedstale-adam": FedStale(server_optimizer=Adam()),
 }
 LINEAR = {
-    name: rule for name, rule in FORMS.items() if rule.linear and rule.corrected_by() is None and name not in PROXIMAL
+    name: rule for name, rule in FORMS.items() if rule.linear and rule.get_correction() is None and name not in PROXIMAL
 }
 EXTRAPOLATING = {"fedexp"}
 """Rules whose steps are longer than FedAvg's even with full participation."""
@@ -79,12 +79,12 @@ def test_same_inputs_give_identical_results_and_inputs_stay_untouched(rule: Rule
     asked = rule.ask(state, cohort)
     vectors = {one.of: np.arange(2.0 * D).reshape(2, D) for one in asked.values()}
     sums = {name: one.compute(cohort.clients, vectors, {"delta": np.ones((N, D))}) for name, one in asked.items()}
-    before = copy.deepcopy((flatten(state), sums))
+    before = copy.deepcopy((flatten_state(state), sums))
     one, other = rule.step(state, cohort, sums), rule.step(state, cohort, sums)
-    for left, right in zip(flatten(one).items(), flatten(other).items(), strict=True):
+    for left, right in zip(flatten_state(one).items(), flatten_state(other).items(), strict=True):
         assert left[0] == right[0]
         assert left[1].tobytes() == right[1].tobytes()
-    assert {k: v.tobytes() for k, v in flatten(state).items()} == {k: v.tobytes() for k, v in before[0].items()}
+    assert {k: v.tobytes() for k, v in flatten_state(state).items()} == {k: v.tobytes() for k, v in before[0].items()}
     assert all(np.array_equal(sums[k], before[1][k]) for k in sums)
 
 
@@ -108,33 +108,33 @@ def test_restored_state_continues_with_identical_results(rule: Rule) -> None:
     whole, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
     first, strategy, grid = play(rule, build_population(), COHORTS[:3], noise, size=D)
     assert strategy.state is not None
-    saved = {name: array.copy() for name, array in flatten(strategy.state).items()}
+    saved = {name: array.copy() for name, array in flatten_state(strategy.state).items()}
     fresh = copy.copy(strategy)
-    fresh.state = restore(fresh.begin(np.zeros(D, np.float32)), saved)
+    fresh.state = restore_state(fresh.initialize_state(np.zeros(D, np.float32)), saved)
     fresh.participation = lambda round: np.array(COHORTS[round - 1], np.int64)
     rest = advance(fresh, grid, range(4, len(COHORTS) + 1))
     assert [p.tobytes() for p in (*first, *rest)] == [p.tobytes() for p in whole]
 
 
 @each_linear_form
-@pytest.mark.parametrize("weights", mark_full_except({"uniform": None, "examples": A}, "examples"))
-def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: Any) -> None:
-    if list(replace(rule, weights="examples").problems()):
-        weights = None  # This rule supports only uniform weights.
-    crowd = build_population(weights)
+@pytest.mark.parametrize("weights", [None, A], ids=["uniform", "examples"])
+def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Rule, weights: Any) -> None:
+    if weights is not None and list(replace(rule, weights="examples").find_problems()):
+        return
+    crowd = people(weights)
     plain = replace(rule, server_optimizer=None)
     _, strategy, grid = play(plain, crowd, [[]], noise, size=D)
     memories = np.zeros((N, D))
     for number, clients in enumerate(COHORTS, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         outcome = play_on(strategy, grid, number)
-        used = compute_coefficients(plain, outcome.before, outcome.cohort, crowd.weights)
+        used = compute_coefficients(plain, outcome.previous_rule_state, outcome.cohort, crowd.weights)
         deltas = np.array([noise(number, c) for c in clients], np.float32).reshape(-1, D)
         expected = used.fresh @ deltas
         if used.stale is not None:
             expected = expected + used.stale @ memories
         np.testing.assert_allclose(outcome.update if outcome.update is not None else np.zeros(D), expected, atol=1e-12)
-        if plain.remembers and clients:
+        if plain.stores_updates and clients:
             memories[clients] = deltas
 
 
@@ -148,7 +148,7 @@ def test_coefficients_do_not_depend_on_the_model_size(rule: Rule) -> None:
         for size in (0, 100)
     )
     assert short.fresh.tobytes() == long.fresh.tobytes()
-    assert (short.stale is None) == (long.stale is None) == (not rule.remembers)
+    assert (short.stale is None) == (long.stale is None) == (not rule.stores_updates)
 
 
 ALL = [[0, 1, 2, 3, 4]]
@@ -157,7 +157,7 @@ ALL = [[0, 1, 2, 3, 4]]
 LIKE_FEDAVG = {
     name: rule
     for name, rule in RULES.items()
-    if getattr(rule.corrected_by(), "linear", True)
+    if getattr(rule.get_correction(), "linear", True)
     and name not in EXTRAPOLATING | PROXIMAL | {"fedasync"}  # FedAsync moves only by the share `mixing`.
     and rule.server_optimizer is None
 }
@@ -317,7 +317,7 @@ def test_mean_and_variance_over_all_cohorts_equal_the_formulas(rule: Rule) -> No
     crowd = population(N, P, A)
     state = rule.start(np.zeros(D, np.float32), crowd)
     beta = getattr(rule, "beta", 1.0 if isinstance(rule, FedVARP) else 0.0)
-    if rule.remembers:
+    if rule.stores_updates:
         state = replace(state, mean=a @ memories)
     mean, square = np.zeros(D), 0.0
     for present in product([0, 1], repeat=N):

@@ -9,7 +9,7 @@ import fedsim
 from fedsim import conformance
 from fedsim.backends.processes.work_stealing import merge_replies
 from fedsim.core import ClientRows, FedsimError, Reply
-from fedsim.core.sums import reduce
+from fedsim.core.sums import combine_node_replies
 
 from . import row_rules
 from .scripted import play, population
@@ -69,7 +69,11 @@ def test_rows_of_a_node_that_was_split_over_hosts_are_all_kept():
     pieces = [Reply(0, 1, np.array([i]), {"rows": np.array([[i, 10.0 * i]])}) for i in (0, 2)]
     other = {"rows": np.array([[1.0, 10.0]])}
     (whole,) = merge_replies(pieces)
-    assert reduce([whole.sums, other], {"rows": ClientRows()}, 1)["rows"].tolist() == [[0.0], [10.0], [20.0]]
+    assert combine_node_replies([whole.sums, other], {"rows": ClientRows()}, 1)["rows"].tolist() == [
+        [0.0],
+        [10.0],
+        [20.0],
+    ]
 
 
 def test_hosts_give_the_serial_results_with_crashes_and_compression(tmp_path, two_hosts):
@@ -92,10 +96,10 @@ def test_an_invalid_request_names_the_rule(tmp_path, rule):
 
 
 def test_the_median_passes_the_conformance_checks():
-    assert [law for law in conformance.LAWS if not law(row_rules.Median()).holds] == []
+    assert [law for law in conformance.RULE_CHECKS if not law(row_rules.Median()).holds] == []
 
 
 def test_checks_of_sums_do_not_apply_to_a_rule_without_sums():
-    verdicts = {verdict.law: verdict for verdict in (law(row_rules.Median()) for law in conformance.LAWS)}
+    verdicts = {verdict.name: verdict for verdict in (law(row_rules.Median()) for law in conformance.RULE_CHECKS)}
     assert not verdicts["adds up"].applies
     assert not verdicts["who replies"].applies

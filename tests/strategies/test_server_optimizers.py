@@ -16,7 +16,7 @@ from fedsim.core import Layout, ScenarioError
 from fedsim.optimizers.schedules.constant import Constant
 from fedsim.optimizers.schedules.linear import Linear
 from fedsim.optimizers.schedules.step import Step
-from fedsim.optimizers.server import Adam, Server, Transform, catalogue
+from fedsim.optimizers.server import Adam, ServerStepInfo, UpdateTransform, get_catalog
 from fedsim.optimizers.server.adabelief import AdaBelief
 from fedsim.optimizers.server.amplify import Amplify
 from fedsim.optimizers.server.fedhyper import FedHyper
@@ -40,12 +40,12 @@ def run_rule(rule: Any, cohorts: Any = COHORTS) -> list[np.ndarray[Any, Any]]:
     return play(rule, population(3), cohorts, noise, size=D)[0]
 
 
-def updates(transform: Transform, given: Any, params: Any = None, layout: Layout | None = None) -> Any:
-    """Return the transformed updates, applying each to the model at a learning rate of 1."""
+def updates(transform: UpdateTransform, given: Any, params: Any = None, layout: Layout | None = None) -> Any:
+    """Return what becomes of updates, with x moved by each at rate 1."""
     x = np.zeros(given.shape[1], np.float32) if params is None else params
     state, found = transform.init(x), []
     for round, update in enumerate(given, start=1):
-        state, out = transform.apply(state, update, Server(round, x, 1.0, layout))
+        state, out = transform.apply(state, update, ServerStepInfo(round, x, 1.0, layout))
         found.append(out)
         x = (x + out).astype(np.float32)
     return np.array(found)
@@ -73,15 +73,15 @@ def test_fedhyper_rates_match_reference_values() -> None:
     w, transform = 1.0, FedHyper(bound=3.0)
     state, rates = transform.init(np.zeros(1, np.float32)), []
     for round in range(1, 5):
-        state, update = transform.apply(state, np.array([-0.1 * w]), Server(round, np.zeros(1, np.float32)))
+        state, update = transform.apply(state, np.array([-0.1 * w]), ServerStepInfo(round, np.zeros(1, np.float32)))
         w += float(update[0])
         rates.append(state.rate)
     assert rates == pytest.approx((1, 1.009, 1.01628271, 1.02216514), abs=5e-9)
 
 
 @pytest.mark.parametrize("transform", [FedHyper(bound=1.0), Amplify(period=2, factor=1.0)], ids=["fedhyper", "amplify"])
-def test_a_transform_of_strength_one_is_fedavg_exactly(transform: Transform) -> None:
-    plain, other = run_rule(FedAvg()), run_rule(FedAvg(server_optimizer=transform))
+def test_a_transform_of_strength_one_is_fedavg_exactly(transform: UpdateTransform) -> None:
+    plain, other = moved(FedAvg()), moved(FedAvg(server_optimizer=transform))
     assert [p.tobytes() for p in plain] == [p.tobytes() for p in other]
 
 
@@ -249,13 +249,13 @@ def test_a_schedule_that_the_server_cannot_follow_is_rejected(schedule: str, key
 
 def test_empty_round_leaves_the_model_unchanged() -> None:
     for kind in ("adam", "adagrad", "yogi", "adabelief", "lamb", "momentum", "fedhyper"):
-        rule = FedAvg(server_optimizer=catalogue()[kind]())
-        with_empty = run_rule(rule, [[0, 1], [], [0, 1]])
+        rule = FedAvg(server_optimizer=get_catalog()[kind]())
+        with_empty = moved(rule, [[0, 1], [], [0, 1]])
         assert with_empty[1].tobytes() == with_empty[0].tobytes(), kind
 
 
-def test_every_server_optimizer_is_selected_by_its_name() -> None:
-    for kind in catalogue():
+def test_every_transform_goes_under_every_rule_by_its_word() -> None:
+    for kind in get_catalog():
         more = ", period: 2, factor: 2" if kind == "amplify" else ""
         scenario = from_dict(
             {
@@ -268,7 +268,7 @@ def test_every_server_optimizer_is_selected_by_its_name() -> None:
             [f"strategy.server_optimizer={{kind: {kind}{more}}}"],
         )
         assert isinstance(scenario.strategy, MIFA)
-        assert isinstance(scenario.strategy.server_optimizer, catalogue()[kind])
+        assert isinstance(scenario.strategy.server_optimizer, get_catalog()[kind])
 
 
 def test_invalid_server_optimizer_is_reported_with_its_key(tmp_path: Path) -> None:

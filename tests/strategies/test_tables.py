@@ -48,7 +48,10 @@ def test_prescribed_deltas_give_the_parameters_computed_by_hand(
 def test_each_client_stores_its_last_update() -> None:
     _, _, grid = play(FedStale(), population(3, P), COHORTS, DELTAS)
     held = {
-        client: float(row[0]) for node in grid.nodes if node.memory is not None for client, row in node.memory.items()
+        client: float(row[0])
+        for node in grid.nodes
+        if node.update_memory is not None
+        for client, row in node.update_memory.items()
     }
     assert held == {0: 0.0, 1: -3.0, 2: -12.0}
 
@@ -58,7 +61,7 @@ def test_running_mean_equals_the_recomputed_mean(rule: Rule) -> None:
     people = population(3, P)
     _, strategy, grid = play(rule, people, COHORTS, DELTAS)
     assert strategy.state is not None
-    np.testing.assert_allclose(strategy.state.rule.mean, grid.audit(people.weights), rtol=1e-12)
+    np.testing.assert_allclose(strategy.state.rule.mean, grid.recompute_memory_sum(people.weights), rtol=1e-12)
 
 
 def test_fedau_weights_follow_the_trace_computed_by_hand() -> None:
@@ -96,12 +99,12 @@ def test_estimated_probabilities_are_used_before_they_are_updated_and_advance_in
 
 
 def test_skipped_empty_rounds_advance_the_estimate() -> None:
-    state = intervals.start(1)
+    state = intervals.create_estimator(1)
     rule = FedStale(probabilities="estimated", on_empty="skip")
     kept = rule.start(np.zeros(1, np.float32), population(1))
     for number in (1, 2):
         kept, update = rule.step(kept, round_of([], number), {"update": np.zeros(1), "innovation": np.zeros(1)})
-        state = intervals.advance(state, np.zeros(0, np.int64), None)
+        state = intervals.update_estimator(state, np.zeros(0, np.int64), None)
         assert update is None
     assert kept.inverse.estimator is not None
     assert kept.inverse.estimator.open.tolist() == state.open.tolist() == [2]

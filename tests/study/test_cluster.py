@@ -83,7 +83,7 @@ def test_runs_go_to_the_cluster_unless_they_specify_hosts(
     engine: dict[str, Any], cluster: str | None, kind: str, scenario: dict[str, Any]
 ) -> None:
     planned = PlannedRun.from_scenario("one", from_dict(scenario | {"engine": engine}))
-    assert (planned.cluster, planned.scenario.engine.kind) == (cluster, kind)
+    assert (planned.cluster_address, planned.scenario.engine.kind) == (cluster, kind)
 
 
 @pytest.mark.ray
@@ -101,8 +101,8 @@ def test_cluster_study_equals_a_local_one_and_transfers_its_files(
         scenario | {"engine": {"kind": "auto", "address": cluster}},
         out=tmp_path / "there",
         parallel=1,
-        tell=delete_data,
-        say=messages.append,
+        on_result=delete_data,
+        on_progress=messages.append,
     )
     assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", "\n".join(messages))
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
@@ -130,11 +130,11 @@ def test_cluster_study_equals_a_local_one_and_transfers_its_files(
 def test_run_that_kills_its_process_does_not_fail_the_others(
     cluster: str, scenario: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "TOGETHER", 1)
-    monkeypatch.setattr(dispatch, "ALONE", 1)
+    monkeypatch.setattr(dispatch, "MAX_GROUP_ATTEMPTS", 1)
+    monkeypatch.setattr(dispatch, "MAX_RUN_ATTEMPTS", 1)
     scenario |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"strategy.kills_process": [False, True]}}
     messages: list[str] = []
-    found = sweep(scenario, out=tmp_path / "there", parallel=1, say=messages.append)
+    found = sweep(scenario, out=tmp_path / "there", parallel=1, on_progress=messages.append)
     good, bad = (point.outcome for point in found.points)
     assert good is not None
     assert bad is not None

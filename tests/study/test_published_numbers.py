@@ -48,12 +48,12 @@ card:
 
 @pytest.mark.usefixtures("quick_studies")
 def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.analysis.cards.files.draw", lambda *_: b"")
+    monkeypatch.setattr("fedsim.analysis.cards.files.render_panels_png", lambda *_: b"")
     (tmp_path / "card.yaml").write_text(CARD)
     result = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "out", parallel=1)
     verdicts = [one.verdict for one in result.claim_results]
     assert verdicts == ["holds", "fails", "holds", "holds", "holds", "fails", "fails", "holds"]
-    at_round, rounds = result.published.rows
+    at_round, rounds = result.published_numbers_table.rows
     assert (at_round[1], float(at_round[3].split()[0])) == ("distance in round 2", 0.25)
     assert rounds[2:4] == ("3", "3, 3")
 
@@ -91,7 +91,7 @@ def test_claim_about_a_value_that_is_never_measured_is_rejected(tmp_path, old, n
     (tmp_path / "card.yaml").write_text(CARD.replace(old, new))
     with pytest.raises(ScenarioError) as raised:
         read_card(str(tmp_path / "card.yaml"))
-    assert key in [problem.key for problem in raised.value.problems]
+    assert key in [problem.key for problem in raised.value.find_problems]
 
 
 @pytest.mark.parametrize("options", [{"quick": True}, {"overrides": ["rounds=2"]}])
@@ -101,9 +101,9 @@ def test_shortened_card_may_end_before_the_round_of_a_claim(tmp_path, options):
 
 
 def test_lenet_without_padding_has_the_size_of_niid_bench():
-    module = LeNet(padded=False).module((1, 28, 28), 10)
+    module = LeNet(padded=False).build_module((1, 28, 28), 10)
     assert sum(parameter.numel() for parameter in module.parameters()) == 44_426
-    assert LeNet(padded=False).module((1, 16, 16), 10)(torch.zeros(2, 1, 16, 16)).shape == (2, 10)
+    assert LeNet(padded=False).build_module((1, 16, 16), 10)(torch.zeros(2, 1, 16, 16)).shape == (2, 10)
 
 
 def test_dropout_changes_training_reproducibly_and_is_off_in_evaluation(tmp_path):

@@ -18,7 +18,7 @@ import fedsim
 from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.scenario import Stop, from_dict, json_schema
+from fedsim.scenario import EarlyStoppingConfig, from_dict, json_schema
 from fedsim.study.search.trials import TrialScorer, generate_trials
 from fedsim.study.sweep import sweep
 
@@ -41,11 +41,11 @@ def test_a_search_finds_the_optimum_prunes_and_repeats_no_trial(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = sweep(TOY, out=tmp_path / "all", parallel=1)
-    assert found.judge is not None
+    assert found.scorer is not None
     assert found.best is not None
     assert isinstance(found.best["client.local_steps"], int)
     loss = {point.values["trial"]: point.outcome.final["test_loss"] for point in found.points if point.outcome}
-    assert loss[found.judge.best_trial] == min(loss.values()) < 1.001
+    assert loss[found.scorer.best_trial] == min(loss.values()) < 1.001
     ended = found.table.set_index("trial")["ended"]
     assert {*ended[:6]} == {"finished"}
     assert "pruned" in {*ended[6:]}
@@ -57,7 +57,7 @@ def test_a_search_finds_the_optimum_prunes_and_repeats_no_trial(
     rmtree(found.points[7].folder)  # as after a kill
     again = sweep(TOY, [("sweep.trials", 13)], out=tmp_path / "all", parallel=1)
     assert [point.values for point in again.points[:12]] == [point.values for point in found.points]
-    trained = [n for n, point in enumerate(again.points) if point.outcome and not point.outcome.recognised]
+    trained = [n for n, point in enumerate(again.points) if point.outcome and not point.outcome.was_reused]
     assert trained == [7, 12]
 
 
@@ -80,7 +80,7 @@ def create_search(stop: Any = None, **swept: Any) -> Any:
     scenario = from_dict(TOY | {"stop": stop, "sweep": {"search": "tpe", "trials": 24, "client.lr": LR, **swept}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    scorer = TrialScorer(scenario.origin.search.how.metric)
+    scorer = TrialScorer(scenario.origin.search.options.metric)
     return scorer, generate_trials(scenario, scenario.origin.search, scorer)
 
 
@@ -114,7 +114,7 @@ def test_pruning_is_off_with_several_seeds(tmp_path: Path) -> None:
         folder.mkdir()
         scorer, batches = create_search(batch=8, seed=seeds)
         runs = batches.send(fake_results(folder, next(batches)))
-        assert len(scorer.finished) >= 5
+        assert len(scorer.finished_curves) >= 5
         assert {one.stop is not None for _, one in runs} == {ended}
 
 
@@ -122,7 +122,7 @@ def test_trials_keep_the_stopping_limits_but_not_the_target(tmp_path: Path) -> N
     stop = {"metric": "test_loss", "target": 0.5, "worse_than": [[3, 0.0], [4, 1e9]]}
     _, batches = create_search(stop, batch=8)
     first = next(batches)
-    assert {one.stop for _, one in first} == {Stop(metric="test_loss", worse_than=((3, 0.0), (4, 1e9)))}
+    assert {one.stop for _, one in first} == {EarlyStoppingConfig(metric="test_loss", worse_than=((3, 0.0), (4, 1e9)))}
     (joined,) = {one.stop for _, one in batches.send(fake_results(tmp_path, first))}
     limits = dict(joined.worse_than)
     assert limits[3] == 0.0
@@ -143,7 +143,7 @@ def test_trial_status_distinguishes_diverged_from_failed() -> None:
 
 def test_run_stops_when_it_is_worse_than_the_threshold(tmp_path: Path) -> None:
     plain = {key: value for key, value in TOY.items() if key != "sweep"}
-    stop = Stop(metric="test_loss", worse_than=((2, 1e9), (4, 1.0)))
+    stop = EarlyStoppingConfig(metric="test_loss", worse_than=((2, 1e9), (4, 1.0)))
     run = fedsim.run(plain | {"client": {"lr": 0.01}}, stop=stop, out=tmp_path / "run")
     assert (run.status, run.summary["rounds"]) == ("stopped", 4)
     assert run.summary["reason"].endswith("in round 4, worse than 1")
@@ -153,7 +153,7 @@ def test_run_stops_when_it_is_worse_than_the_threshold(tmp_path: Path) -> None:
 def test_round_with_a_threshold_is_always_evaluated(tmp_path: Path) -> None:
     plain = {key: value for key, value in TOY.items() if key != "sweep"} | {"client": {"lr": 0.01}}
     every = fedsim.run(plain, rounds=4, evaluate={"every": 1}, out=tmp_path / "every").final["test_loss"]
-    stop = Stop(metric="test_loss", worse_than=((4, every - 1e-9),))
+    stop = EarlyStoppingConfig(metric="test_loss", worse_than=((4, every - 1e-9),))
     run = fedsim.run(plain, evaluate={"every": 3}, stop=stop, out=tmp_path / "third")
     assert (run.status, run.summary["rounds"], run.final["test_loss"]) == ("stopped", 4, every)
 
@@ -199,4 +199,4 @@ def test_longer_search_reuses_the_trials_of_a_partial_batch(tmp_path: Path, monk
     search = {"search": "tpe", "batch": 4, "client.lr": {"low": 0.01, "high": 0.5}}
     few, more = (fedsim.sweep(scenario_keys | {"sweep": search | {"trials": count}}, parallel=1) for count in (2, 4))
     assert few.folder == more.folder
-    assert [point.outcome.recognised for point in more.points if point.outcome] == [True, True, False, False]
+    assert [point.outcome.was_reused for point in more.points if point.outcome] == [True, True, False, False]

@@ -13,8 +13,8 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.tuned import Tuning, TuningResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.scenario import Stop, from_dict
-from fedsim.study.search.tuning import Asked, build_tuning_grid
+from fedsim.scenario import EarlyStoppingConfig, from_dict
+from fedsim.study.search.tuning import TuningRequest, build_tuning_grid
 
 TOY: dict[str, Any] = {
     "name": "toy",
@@ -40,7 +40,7 @@ def tuned(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     tune = {"client.lr": [0.001, 0.5, 1.0], "strategy.server_lr": [1.0]}
     out = tmp_path_factory.mktemp("tuned") / "all"
     with pytest.MonkeyPatch.context() as patch:  # Drawing the figures would take longer than the runs.
-        patch.setattr("fedsim.analysis.comparison_files.draw", lambda *_: b"")
+        patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
         return fedsim.compare(DIGITS, entries, seeds=2, tune=tune, tune_seeds=2, out=out)
 
@@ -75,7 +75,7 @@ def test_tuning_uses_separate_seeds_and_a_validation_split(tuned: Comparison) ->
 @pytest.mark.slow
 def test_key_that_a_variant_sets_is_not_tuned(tuned: Comparison) -> None:
     assert tuned.tuning is not None
-    assert tuned.tuning.kept == {("slow", "client.lr"): "the entry sets it explicitly"}
+    assert tuned.tuning.skip_reasons == {("slow", "client.lr"): "the entry sets it explicitly"}
     assert tuned.tuning.best_by_method["slow"].values == {"strategy.server_lr": 1.0}
 
 
@@ -94,7 +94,7 @@ def test_compared_runs_train_on_the_validation_split_too(tmp_path: Path) -> None
     held = DIGITS | {"validation": 0.3}
     found = fedsim.compare(held, ["fedavg", "fedstale"], seeds=1, tune=tune, tune_seeds=1, out=tmp_path / "all")
     assert found.tuning is not None
-    assert found.tuning.share == 0.3
+    assert found.tuning.validation_fraction == 0.3
     texts = [(entry.outcome.folder / "scenario.yaml").read_text() for entry in found.entries]
     assert ["validation" in text for text in texts] == [False, False]
 
@@ -139,14 +139,17 @@ def test_tuning_score_excludes_round_zero(tmp_path: Path) -> None:
     tune = {"client.lr": [0.1]}
     found = fedsim.compare(TOY, ["fedavg"], seeds=1, last=9, tune=tune, tune_seeds=1, out=tmp_path / "all")
     assert found.tuning is not None
-    assert found.tuning.tried[0].results == (found.entries[0].outcome.final["test_loss"],)
+    assert found.tuning.grid_points[0].results == (found.entries[0].outcome.final["test_loss"],)
     assert "(mean of the last 1 evaluations, although 9 were requested; lower" in found.tuning.as_table().title
 
 
 def test_tuning_runs_do_not_stop_at_the_target() -> None:
     scenario = from_dict(TOY | {"stop": {"metric": "test_loss", "target": 0.1, "max_bytes": 99}})
-    (cell,) = build_tuning_grid(Asked({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]).cells
-    assert (cell.tried.stop, cell.compared.stop) == (Stop(max_bytes=99), scenario.stop)
+    (cell,) = build_tuning_grid(TuningRequest({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]).points
+    assert (cell.tuning_scenario.stop, cell.comparison_scenario.stop) == (
+        EarlyStoppingConfig(max_bytes=99),
+        scenario.stop,
+    )
 
 
 def test_a_metric_that_no_run_of_the_grid_has_is_rejected_before_any_runs(tmp_path: Path) -> None:
@@ -175,7 +178,7 @@ def test_invalid_tune_option_is_rejected(tune: dict[str, Any], message: str, tmp
 
 def test_tuning_options_without_effect_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--tune-metric: .*--tune"):
-        Asked.of(None, metric="test_loss")
+        TuningRequest.from_options(None, metric="test_loss")
     entries = ["fedavg", {"name": "half", "validation": 0.5}]
     with pytest.raises(ScenarioError, match=r"--tune: .*`validation`"):
         fedsim.compare(DIGITS, entries, seeds=1, tune={"client.lr": [0.1, 0.2]}, out=tmp_path / "all")

@@ -61,7 +61,7 @@ def test_fork_server_starts_early_only_for_many_seeds(
 ) -> None:
     started: list[bool] = []
     monkeypatch.setattr(forking, "_servers", {})
-    monkeypatch.setattr(forking, "start", lambda: started.append(True))
+    monkeypatch.setattr(forking, "start_fork_server", lambda: started.append(True))
     monkeypatch.setattr(forking, "count_usable_cores", lambda: cores)
     with forking.prestart_fork_server(seeds, parallel):
         assert bool(started) == early

@@ -24,13 +24,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.graphs.edge_list import read_edges
 from fedsim.participation.devices import Devices
 from fedsim.participation.processes.trace import Trace
-from fedsim.tabular.cells import matching_columns, read_cells
+from fedsim.tabular.cells import find_matching_columns, read_cells
 
 Rows = list[list[Any]]
 
@@ -156,12 +156,12 @@ def read_data(path: Path, label: str = "result") -> list[Any]:
 
 
 def read_trace(path: Path) -> list[Any]:
-    process = Trace(file=str(path), round_s=60).bare(World(0, 3))
+    process = Trace(file=str(path), round_s=60).build_base_process(EnvironmentInfo(0, 3))
     return [process.clients, process.start_s, process.end_s]
 
 
 def read_speeds(path: Path) -> list[Any]:
-    clock = Devices(file=str(path)).clock(World(0, 2))
+    clock = Devices(file=str(path)).build_clock(EnvironmentInfo(0, 2))
     return [clock.steps_per_s, clock.up_bytes_per_s, clock.down_bytes_per_s]
 
 
@@ -216,12 +216,12 @@ def test_an_ambiguous_number_is_an_error_that_decimal_resolves(delimiter: str, t
     rows: Rows = [["client", "start_s", "end_s"], *([k % 2, k, f"{k + 10},234"] for k in range(10))]
     path = str(Saved(delimiter=delimiter).write(tmp_path, rows))
     table, trace = Table(path=path, label="client", features=("end_s",), clients=1), Trace(file=path, round_s=1)
-    assert [key for key, _ in table.problems_in(".")] == ["decimal"]
+    assert [key for key, _ in table.find_problems_in(".")] == ["decimal"]
     with pytest.raises(ScenarioError, match=r":2:1: '10,234'.*`decimal"):
-        trace.bare(World(0, 2))
+        trace.build_base_process(EnvironmentInfo(0, 2))
     for mark, first, last in (("point", 10234, 19234), ("comma", 10.234, 19.234)):
         assert replace(table, decimal=mark).load(1).x[0, 0] == np.float32(first)
-        assert replace(trace, decimal=mark).bare(World(0, 2)).end_s.max() == last
+        assert replace(trace, decimal=mark).build_base_process(EnvironmentInfo(0, 2)).end_s.max() == last
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_other_columns_show_the_decimal_mark(text: str, expected: float | None, 
     (tmp_path / "t.csv").write_text(text + text.partition("\n")[2] * 9)
     table = Table(path="t.csv", label="y", clients=1)
     if expected is None:
-        assert [key for key, _ in table.problems_in(str(tmp_path))] == ["decimal"]
+        assert [key for key, _ in table.find_problems_in(str(tmp_path))] == ["decimal"]
     else:
         assert table.load(1, str(tmp_path)).x[0, 0] == np.float32(expected)
 
@@ -264,7 +264,7 @@ def test_other_columns_show_the_decimal_mark(text: str, expected: float | None, 
 )
 def test_a_file_that_would_be_misread_is_rejected(content: bytes, key: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_bytes(content)
-    assert [found for found, _ in Table(path="t.csv", label="y", clients=1).problems_in(str(tmp_path))] == [key]
+    assert [found for found, _ in Table(path="t.csv", label="y", clients=1).find_problems_in(str(tmp_path))] == [key]
 
 
 def test_encoding_delimiter_and_sheet_can_be_given(tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_encoding_delimiter_and_sheet_can_be_given(tmp_path: Path) -> None:
             sheet.append(row)
     book.save(tmp_path / "t.xlsx")
     table = Table(path="t.xlsx", label="y", clients=1)
-    assert [key for key, _ in table.problems_in(str(tmp_path))] == ["sheet"]
+    assert [key for key, _ in table.find_problems_in(str(tmp_path))] == ["sheet"]
     assert replace(table, sheet="Other").load(1, str(tmp_path)).values.tolist() == ["second"]
 
 
@@ -295,7 +295,7 @@ def test_encoding_delimiter_and_sheet_can_be_given(tmp_path: Path) -> None:
 def test_layouts_of_other_programs(text: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     cells = read_cells(tmp_path / "t.csv", ["y"], row_names=True)
-    assert [cells.get_column(matching_columns(cells.names, name)[0]) for name in "ay"] == [["1", "2"], ["b", "c"]]
+    assert [cells.get_column(find_matching_columns(cells.names, name)[0]) for name in "ay"] == [["1", "2"], ["b", "c"]]
 
 
 @pytest.mark.parametrize("form", ["%.18e", "%f", "%d"])
@@ -340,7 +340,7 @@ def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any],
     with TemporaryDirectory() as folder:
         path = saved.write(Path(folder), [[row[index] for index in order] for row in [("y", "a", "b"), *body]])
         table = Table(path=str(path), label="y", features=("a", "b"), clients=1)
-        if problems := dict(table.problems_in(".")):
+        if problems := dict(table.find_problems_in(".")):
             assert list(problems) == ["decimal"]
             assert re.search(r"'-?[1-9]\d{0,2}[.,]\d{3}'", problems["decimal"])
             table = replace(table, decimal="point" if saved.decimal == "." else "comma")

@@ -194,7 +194,7 @@ def test_torchmetrics_classifiers_get_integer_targets_under_bce(scenario: dict[s
     assert task is not None
     assert task.loss is not None
     assert task.metrics is not None
-    read = task.loss.read(torch.tensor([[2.0], [-1.0], [1.0]]), torch.tensor([1, 0, 1]))
+    read = task.loss.reshape_for_metrics(torch.tensor([[2.0], [-1.0], [1.0]]), torch.tensor([1, 0, 1]))
     assert task.metrics[0].value(task.metrics[0].measure(*read)) == 1.0
 
 

@@ -77,20 +77,20 @@ def test_training_and_evaluation_equal_pytorchs_ignore_index(tmp_path, options):
 
 def test_a_batch_without_targets_has_loss_and_gradient_zero():
     logits = torch.ones(2, 3, V, requires_grad=True)
-    loss = TokenCrossEntropy().mean(logits, torch.full((2, 3), -100))
+    loss = TokenCrossEntropy().compute_batch_mean(logits, torch.full((2, 3), -100))
     assert loss == 0
     assert not torch.autograd.grad(loss, logits)[0].any()
 
 
 def test_outputs_that_lack_an_unmasked_position_are_rejected():
     with pytest.raises(ValueError, match="token_cross_entropy"):
-        TokenCrossEntropy().of(torch.ones(1, 2, V), torch.tensor([[1, -100, 1]]))
+        TokenCrossEntropy().compute_per_example(torch.ones(1, 2, V), torch.tensor([[1, -100, 1]]))
 
 
 def test_the_loss_allocates_one_array_of_the_size_of_the_logits():
     logits, y = torch.zeros(4, 8, 5000), torch.zeros(4, 8, dtype=torch.int64)
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as found:
-        TokenCrossEntropy().of(logits, y)
+        TokenCrossEntropy().compute_per_example(logits, y)
     allocated = sum(max(0, event.self_cpu_memory_usage) for event in found.events())
     assert logits.nbytes <= allocated < 1.1 * logits.nbytes  # the log-softmax, and no one-hot array
 

@@ -14,11 +14,11 @@ from sklearn import metrics as sklearn
 from torchmetrics.functional import classification, regression
 from torchmetrics.functional.text import perplexity
 
-from fedsim.core import ScenarioError, Targets
+from fedsim.core import ScenarioError, TargetSpec
 from fedsim.metrics.registry import get_metric_bounds, get_metric_definition, higher_is_better
 from fedsim.task import LearningTask, TaskMetric
-from fedsim.task.losses import catalogue as losses
-from fedsim.task.metrics import catalogue, find_builtin_metric
+from fedsim.task.losses import get_catalog as losses
+from fedsim.task.metrics import find_builtin_metric, get_catalog
 
 stream = np.random.default_rng(4)
 SCORES = stream.standard_normal((90, 6)).astype(np.float32)
@@ -145,9 +145,9 @@ def test_top_k_breaks_ties_by_class_index() -> None:
     assert [compute_metric(find_builtin_metric(f"top_{k}"), flat, labels) for k in (1, 2, 4)] == [0.25, 0.5, 1.0]
 
 
-@pytest.mark.parametrize("kind", catalogue())
+@pytest.mark.parametrize("kind", get_catalog())
 def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
-    metric = catalogue()[kind]()
+    metric = get_catalog()[kind]()
     definition = get_metric_definition(f"test_{metric.name}")
     assert definition is not None
     assert (definition.better, definition.unit) == (metric.better, metric.unit)
@@ -159,7 +159,7 @@ def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
 def _example(metric: TaskMetric) -> tuple[Any, Any]:
     if metric.name == "f1_binary":
         return LOGITS[:, 0], BINARY_TARGETS[:, 0]
-    return (PREDICTIONS, REAL_TARGETS) if "numbers" in metric.of else (SCORES, LABELS)
+    return (PREDICTIONS, REAL_TARGETS) if "numbers" in metric.supported_output_kinds else (SCORES, LABELS)
 
 
 def test_metric_names_with_a_number_have_definitions_and_bounds() -> None:
@@ -182,20 +182,20 @@ def test_metric_names_with_a_number_have_definitions_and_bounds() -> None:
 @pytest.mark.parametrize("kind", losses())
 def test_the_default_metrics_fit_their_loss(kind: str) -> None:
     loss = losses()[kind]()
-    fitting = [Targets(shape, classes) for shape in ((), (4,)) for classes in (0, 2)]
-    targets = next(one for one in fitting if loss.refusal(one) is None)
-    task = LearningTask(loss=loss).filled(targets)
-    assert task.names == loss.usual != ()
+    fitting = [TargetSpec(shape, classes) for shape in ((), (4,)) for classes in (0, 2)]
+    targets = next(one for one in fitting if loss.find_target_mismatch(one) is None)
+    task = LearningTask(loss=loss).fill_defaults(targets)
+    assert task.metric_names == loss.usual != ()
 
 
 def test_targets_that_do_not_fit_the_loss_are_rejected() -> None:
     for kind, targets, pattern in (
-        ("cross_entropy", Targets((), 0), "cross_entropy .*use mse"),
-        ("cross_entropy", Targets((8,), 9), "use token_cross_entropy"),
-        ("token_cross_entropy", Targets((), 9), "single labels"),
-        ("bce", Targets((), 9), "bce .* 9 labels"),
+        ("cross_entropy", TargetSpec((), 0), "cross_entropy .*use mse"),
+        ("cross_entropy", TargetSpec((8,), 9), "use token_cross_entropy"),
+        ("token_cross_entropy", TargetSpec((), 9), "single labels"),
+        ("bce", TargetSpec((), 9), "bce .* 9 labels"),
     ):
         with pytest.raises(ScenarioError, match=pattern):
-            LearningTask(loss=losses()[kind]()).filled(targets)
+            LearningTask(loss=losses()[kind]()).fill_defaults(targets)
     with pytest.raises(ScenarioError, match=r"task.metrics.0: r2 .*regression.* cross_entropy .*classification"):
-        LearningTask(metrics=(find_builtin_metric("r2"),)).filled(Targets((), 9))
+        LearningTask(metrics=(find_builtin_metric("r2"),)).fill_defaults(TargetSpec((), 9))

@@ -11,19 +11,19 @@ import pytest
 from fedsim.compression import Codec, catalogue
 from fedsim.compression.float16 import Float16
 from fedsim.compression.log import Log
-from fedsim.compression.none import Nothing
+from fedsim.compression.none import NoCompression
 from fedsim.compression.qsgd import Qsgd
 from fedsim.compression.randk import RandK
 from fedsim.compression.sign import Sign
 from fedsim.compression.topk import TopK
-from fedsim.conformance.codecs import CODEC_LAWS, has_its_variance, is_keyed, is_unbiased_where_claimed
+from fedsim.conformance.codecs import CODEC_CHECKS, check_error_bound, check_repeatable, check_unbiased
 from fedsim.core import ScenarioError, rng
 from fedsim.core.codec import Row
 from fedsim.scenario import from_dict
 from fedsim.study.checking import check
 
 CODECS: dict[str, Codec] = {
-    "none": Nothing(),
+    "none": NoCompression(),
     "topk": TopK(k=3),
     "randk": RandK(k=0.25),
     "qsgd": Qsgd(levels=2),
@@ -41,13 +41,13 @@ def test_there_is_a_case_for_every_codec() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS.values(), ids=CODECS.keys())
 def test_every_codec_passes_the_conformance_checks(codec: Codec) -> None:
-    assert [verdict for verdict in (law(codec) for law in CODEC_LAWS) if not verdict.holds] == []
+    assert [verdict for verdict in (law(codec) for law in CODEC_CHECKS) if not verdict.holds] == []
 
 
 def test_randk_is_unbiased_over_all_choices() -> None:
     """The three ways to choose 2 of 3 entries are equally likely, and their mean is the vector."""
     vector = np.array([1.0, -2.0, 4.0])
-    reads = {tuple(RandK(k=2).code(vector, rng.stream(0, "t", n)).tolist()) for n in range(200)}
+    reads = {tuple(RandK(k=2).compress(vector, rng.create_generator(0, "t", n)).tolist()) for n in range(200)}
     assert reads == {(1.5, -3.0, 0.0), (1.5, 0.0, 6.0), (0.0, -3.0, 6.0)}
     np.testing.assert_allclose(np.mean(list(reads), axis=0), vector)
 
@@ -55,7 +55,7 @@ def test_randk_is_unbiased_over_all_choices() -> None:
 @pytest.mark.parametrize(
     ("codec", "size", "expected"),
     [
-        (Nothing(), 1000, 4000),
+        (NoCompression(), 1000, 4000),
         (TopK(k=10), 1000, 80),
         (TopK(k=0.01), 1000, 80),
         (TopK(k=1.0), 1000, 4000),
@@ -71,7 +71,7 @@ def test_randk_is_unbiased_over_all_choices() -> None:
     ],
 )
 def test_message_sizes_count_values_and_indices(codec: Codec, size: int, expected: int) -> None:
-    assert codec.nbytes(size) == expected
+    assert codec.count_bytes(size) == expected
 
 
 @pytest.mark.parametrize(("bits", "least", "error"), [(8, 63, 0.0645), (9, 127, 0.032)])
@@ -79,31 +79,31 @@ def test_the_log_codec_has_the_documented_error_and_range(bits: int, least: int,
     codec = Log(bits=bits)
     sizes = np.exp(np.linspace(-7, 7, 10_001))
     for vector in (sizes, -sizes):
-        assert np.abs(codec.code(vector, ANY) / vector - 1).max() == pytest.approx(error, rel=0.01)
-    ends = codec.code(np.array([1e-9, -1e9, 0.0]), ANY)
+        assert np.abs(codec.compress(vector, ANY) / vector - 1).max() == pytest.approx(error, rel=0.01)
+    ends = codec.compress(np.array([1e-9, -1e9, 0.0]), ANY)
     np.testing.assert_allclose(ends, [np.exp(-least / 2 ** (bits - 5)), -np.exp(least / 2 ** (bits - 5)), 0.0])
-    codes = codec.code(np.concatenate([sizes * 9, -sizes * 9, sizes / 9, -sizes / 9, [0.0]]), ANY)
+    codes = codec.compress(np.concatenate([sizes * 9, -sizes * 9, sizes / 9, -sizes / 9, [0.0]]), ANY)
     assert len(np.unique(codes)) == 4 * least + 3 == 2**bits - 1
 
 
 def test_the_log_codec_matches_a_calculated_example() -> None:
     codec, sent = Log(bits=9), np.array([1.0, 3.7])
-    assert codec.places(sent).tolist() == [0, 21]
-    np.testing.assert_allclose(codec.code(sent, ANY), [1.0, 3.71545], atol=5e-6)
+    assert codec.compute_log_levels(sent).tolist() == [0, 21]
+    np.testing.assert_allclose(codec.compress(sent, ANY), [1.0, 3.71545], atol=5e-6)
 
 
 def test_topk_breaks_ties_by_the_lower_index() -> None:
-    assert TopK(k=2).code(np.array([2.0, -1.0, 1.0, 1.0], np.float32), ANY).tolist() == [2.0, -1.0, 0.0, 0.0]
-    assert TopK(k=1).code(np.zeros(3, np.float32), ANY).tolist() == [0.0, 0.0, 0.0]
+    assert TopK(k=2).compress(np.array([2.0, -1.0, 1.0, 1.0], np.float32), ANY).tolist() == [2.0, -1.0, 0.0, 0.0]
+    assert TopK(k=1).compress(np.zeros(3, np.float32), ANY).tolist() == [0.0, 0.0, 0.0]
 
 
 def test_topk_is_scale_invariant_and_a_threshold_is_not() -> None:
     """Why EF21-W under TopK is EF21: C(s x)/s = C(x), in float64 to 1e-16."""
-    vector, scales = rng.stream(0, "t").standard_normal(50), (0.37, 1.7, 1e3)
+    vector, scales = rng.create_generator(0, "t").standard_normal(50), (0.37, 1.7, 1e3)
     for scale in scales:
-        same = TopK(k=7).code(scale * vector, ANY) / scale
-        np.testing.assert_allclose(same, TopK(k=7).code(vector, ANY), rtol=2.3e-16, atol=0)
-        assert not np.allclose(Threshold().code(scale * vector, ANY) / scale, Threshold().code(vector, ANY))
+        same = TopK(k=7).compress(scale * vector, ANY) / scale
+        np.testing.assert_allclose(same, TopK(k=7).compress(vector, ANY), rtol=2.3e-16, atol=0)
+        assert not np.allclose(Threshold().compress(scale * vector, ANY) / scale, Threshold().compress(vector, ANY))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,10 +112,10 @@ class Threshold(Codec):
 
     codec: Literal["threshold"] = "threshold"
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         return np.where(np.abs(vector) >= 1.0, vector, 0.0)
 
-    def nbytes(self, size: int) -> int:
+    def count_bytes(self, size: int) -> int:
         return 8 * size
 
 
@@ -123,15 +123,15 @@ class Threshold(Codec):
 class Biased(RandK):
     """Claims to be unbiased, but shrinks the vector."""
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        return super().code(vector, chance) * np.float32(0.9)
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
+        return super().compress(vector, generator) * np.float32(0.9)
 
 
 @dataclass(frozen=True, kw_only=True)
 class WrongContraction(TopK):
     """Claims a better contraction factor than it has."""
 
-    def contraction(self, size: int) -> float:
+    def get_contraction_factor(self, size: int) -> float:
         return 0.99
 
 
@@ -141,16 +141,16 @@ class Unrepeatable(Sign):
 
     times: ClassVar[list[int]] = []
 
-    def code(self, vector: Row, chance: np.random.Generator) -> Row:
+    def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         self.times.append(1)
         return vector + np.float32(len(self.times))
 
 
 @pytest.mark.slow
 def test_conformance_checks_detect_faulty_codecs() -> None:
-    assert not is_unbiased_where_claimed(Biased(k=3)).holds
-    assert not has_its_variance(WrongContraction(k=3)).holds
-    assert not is_keyed(Unrepeatable()).holds
+    assert not check_unbiased(Biased(k=3)).holds
+    assert not check_error_bound(WrongContraction(k=3)).holds
+    assert not check_repeatable(Unrepeatable()).holds
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.engine.experiment.smoothness import smoothness_constants
+from fedsim.engine.experiment.smoothness import compute_smoothness_constants
 from fedsim.scenario import from_dict
 
 
@@ -13,7 +13,7 @@ def test_smoothness_constants_match_the_logistic_loss() -> None:
     world = {"data": {"dataset": "digits", "clients": 4, "partition": {"kind": "dirichlet", "alpha": 0.5}}}
     scenario = from_dict({"name": "s", "rounds": 1, "model": {"name": "linear"}, **world})
     data = scenario.data.load(1, ".")
-    for client, found in enumerate(smoothness_constants(data, scenario.model)):
+    for client, found in enumerate(compute_smoothness_constants(data, scenario.model)):
         count = int(data.num_examples[client])
         x = data.rows(np.array([client]), np.arange(count)[None]).x[0].reshape(count, -1).astype(np.float64)
         x = np.column_stack([x, np.ones(count)])

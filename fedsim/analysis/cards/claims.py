@@ -8,17 +8,17 @@ from math import isfinite
 from typing import Any, Literal
 
 from fedsim.analysis.paired import (
-    LEVEL,
+    CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,
     compute_rounds_difference,
-    log_rank_z,
+    log_rank_test,
     paired_difference,
 )
 from fedsim.scenario.claim import Claim
 
 Verdict = Literal["holds", "fails", "undecided"]
-WORDS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undecided at this power"}
+VERDICT_LABELS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undecided at this power"}
 
 
 @dataclass(frozen=True)
@@ -27,24 +27,29 @@ class ClaimResult:
 
     claim: Claim
     verdict: Verdict
-    found: PairedDifference
+    difference: PairedDifference
     note: str = ""
 
     @property
     def verdict_text(self) -> str:
         """The verdict on a paper's claim as text: "holds", "fails" or "undecided at this power"."""
-        return WORDS[self.verdict]
+        return VERDICT_LABELS[self.verdict]
 
     def as_json(self) -> dict[str, Any]:
         """Return the claim, its verdict and the measured difference as a dict for card.json."""
-        difference = {"mean": self.found.mean, "low": self.found.low, "high": self.found.high, "p": self.found.p_value}
+        difference = {
+            "mean": self.difference.mean,
+            "low": self.difference.low,
+            "high": self.difference.high,
+            "p": self.difference.p_value,
+        }
         return {
             "says": self.claim.says,
             "metric": self.claim.metric,
             "checked": str(self.claim),
             "verdict": self.verdict_text,
             "difference": difference,
-            "seeds": self.found.count,
+            "seeds": self.difference.count,
             "note": self.note,
         }
 
@@ -62,7 +67,7 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     >>> [check_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
     ['holds', 'fails', 'undecided']
     """
-    other = claim.other
+    other = claim.compared_with
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
@@ -74,9 +79,9 @@ def _check_difference(claim: Claim, difference: PairedDifference, seeds: int) ->
     if difference.count < 2:
         reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
         return ClaimResult(claim, "undecided", difference, reason)
-    if claim.side == "within":
+    if claim.comparison_kind == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
-    elif claim.side == "above":
+    elif claim.comparison_kind == "above":
         holds, fails = low > claim.by, high <= claim.by
     else:
         holds, fails = high < -claim.by, low >= -claim.by
@@ -99,14 +104,14 @@ def check_rounds_claim(
     no_difference = replace(paired_difference([], []), count=len(rounds))
     missed = sum(run.censored for run in (*rounds, *other_rounds))
     missed_note = f"{missed} run{'s' * (missed > 1)} never reached the target"
-    if claim.by or claim.times != 1 or claim.side == "within":
+    if claim.by or claim.times != 1 or claim.comparison_kind == "within":
         return ClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
-    z, p = log_rank_z(rounds, other_rounds)
+    z, p = log_rank_test(rounds, other_rounds)
     note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
-    if not isfinite(p) or p >= 1 - LEVEL or z == 0:
+    if not isfinite(p) or p >= 1 - CONFIDENCE_LEVEL or z == 0:
         return ClaimResult(claim, "undecided", no_difference, note)
     sooner = z > 0
-    return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", no_difference, note)
+    return ClaimResult(claim, "holds" if sooner == (claim.comparison_kind == "below") else "fails", no_difference, note)
 
 
 def check_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
@@ -121,13 +126,13 @@ def check_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimR
     >>> [check_rounds_limit(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
     ['undecided', 'fails']
     """
-    limit = float(claim.other)
+    limit = float(claim.compared_with)
     latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
-    earliest = paired_difference([run.earliest for run in rounds], [limit] * len(rounds))
+    earliest = paired_difference([run.earliest_possible_round for run in rounds], [limit] * len(rounds))
     result = _check_difference(claim, replace(latest, low=earliest.low), len(rounds))
     missed = sum(run.censored for run in rounds)
     if not missed:
         return result
-    needs_more = earliest.low > (-claim.by if claim.side == "below" else claim.by)
+    needs_more = earliest.low > (-claim.by if claim.comparison_kind == "below" else claim.by)
     note = f"{missed} run{'s' * (missed > 1)} never reached the target; the difference is a lower bound"
     return replace(result, verdict=result.verdict if needs_more else "undecided", note=note)

@@ -12,8 +12,8 @@ from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_
 from fedsim.analysis.comparison import Comparison, build_tables, list_budget_tables
 from fedsim.analysis.paired import t_interval
 from fedsim.analysis.tables import TextTable, format_difference, format_with_interval
-from fedsim.scenario.card import Card, Published
-from fedsim.scenario.claim import ROUNDS, At, Claim, describe_measure
+from fedsim.scenario.card import Card, PublishedResult
+from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_measure
 
 
 @dataclass(frozen=True)
@@ -33,10 +33,10 @@ class CardResult:
 
     name: str
     card: Card
-    found: Comparison
+    comparison: Comparison
     quick: bool
-    changed: tuple[str, ...]
-    data: Mapping[str, str]
+    overrides: tuple[str, ...]
+    data_hashes: Mapping[str, str]
     hours: float
     cores: int
 
@@ -46,39 +46,41 @@ class CardResult:
         return tuple(map(self._check_claim, self.card.claims))
 
     def _check_claim(self, claim: Claim) -> ClaimResult:
-        other = claim.other
-        if claim.metric == ROUNDS:
-            rounds = self.found.reached[claim.of]
+        other = claim.compared_with
+        if claim.metric == ROUNDS_TO_TARGET:
+            rounds = self.comparison.rounds_to_target[claim.of]
             if isinstance(other, str):
-                return check_rounds_claim(claim, rounds, self.found.reached[other])
+                return check_rounds_claim(claim, rounds, self.comparison.rounds_to_target[other])
             return check_rounds_limit(claim, rounds)
         other_values = self._get_values(claim.metric, other, claim.at) if isinstance(other, str) else None
         return check_claim(claim, self._get_values(claim.metric, claim.of, claim.at), other_values)
 
-    def _get_values(self, metric: str, label: str, at: At) -> list[float]:
+    def _get_values(self, metric: str, label: str, at: RoundSelector) -> list[float]:
         if at is not None:
-            return self.found.values_at(metric, label, at)
+            return self.comparison.get_values_at_round(metric, label, at)
         measure = next(
-            (candidate for candidate in self.found.measures if metric in (candidate.name, candidate.metric)), None
+            (candidate for candidate in self.comparison.measures if metric in (candidate.name, candidate.metric)), None
         )
-        return [float("nan")] * len(self.found.seeds) if measure is None else self.found.values(measure, label)
+        return (
+            [float("nan")] * len(self.comparison.seeds) if measure is None else self.comparison.values(measure, label)
+        )
 
-    def _format_measured(self, published: Published) -> str:
+    def _format_measured(self, published: PublishedResult) -> str:
         """Return, as text, the value that fedsim measured for a number published in the paper."""
-        if published.metric == ROUNDS:
-            return ", ".join(map(str, self.found.reached[published.of]))
+        if published.metric == ROUNDS_TO_TARGET:
+            return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
         interval = t_interval(self._get_values(published.metric, published.of, published.at))
         return format_with_interval(interval) if interval.count else "–"
 
     @property
-    def claims(self) -> TextTable:
+    def claims_table(self) -> TextTable:
         """A table of the paper's claims, each with its verdict and the measured difference."""
         rows = tuple(
             (
                 result.claim.says,
                 result.verdict_text,
-                format_difference(result.found) if isfinite(result.found.mean) else "–",
-                str(result.found.count),
+                format_difference(result.difference) if isfinite(result.difference.mean) else "–",
+                str(result.difference.count),
                 str(result.claim) + (f" ({result.note})" if result.note else ""),
             )
             for result in self.claim_results
@@ -86,7 +88,7 @@ class CardResult:
         return TextTable("Claims", ("claim", "verdict", "difference [95 %]", "seeds", "checked"), rows)
 
     @property
-    def published(self) -> TextTable | None:
+    def published_numbers_table(self) -> TextTable | None:
         """A table of the paper's numbers next to the measured ones, or None if no published numbers are listed."""
         rows = []
         for number in self.card.published:
@@ -104,58 +106,65 @@ class CardResult:
         return TextTable("Published numbers", header, tuple(rows)) if rows else None
 
     @property
-    def runs(self) -> TextTable:
+    def runs_table(self) -> TextTable:
         """A table of all runs, with the hashes of their scenario, participation schedule, parameters and data."""
         rows = []
-        for entry in self.found.entries:
+        for entry in self.comparison.entries:
             summary = entry.outcome.summary
             hashes = (str(summary.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256"))
-            data = self.data.get(f"{entry.label} {entry.seed}", self.data.get(str(entry.seed), ""))
+            data = self.data_hashes.get(f"{entry.label} {entry.seed}", self.data_hashes.get(str(entry.seed), ""))
             rows.append((entry.label, str(entry.seed), entry.outcome.status, *hashes, data[:16]))
         header = ("", "seed", "state", "scenario hash", "schedule hash", "parameters (sha256)", "data (sha256)")
         return TextTable("Runs", header, tuple(rows))
 
     @property
-    def about(self) -> TextTable:
+    def provenance_table(self) -> TextTable:
         """A table of the source paper and code, the differences from the paper, the seeds and the running time."""
         source, hours = self.card.source, self.card.hours
         expected = hours.quick if self.quick else hours.full
         rows = [("paper", source.paper), ("code", source.code), ("commit read", source.commit)]
         rows += [("our choice", text) for text in self.card.ours]
-        rows += [("form", "quick" if self.quick else "full"), *(("changed", text) for text in self.changed)]
-        rows += [("seeds", ", ".join(map(str, self.found.seeds)))]
+        rows += [("form", "quick" if self.quick else "full"), *(("changed", text) for text in self.overrides)]
+        rows += [("seeds", ", ".join(map(str, self.comparison.seeds)))]
         rows += [("hours", f"{self.hours:.2g} on {self.cores} cores ({expected:g} expected on two)")]
         return TextTable(self.card.title, ("", ""), tuple(rows))
 
     @property
     def tables(self) -> list[TextTable]:
         """The result tables: the paper's claims, its published numbers, and the measured metrics."""
-        return [self.claims, *(table for _, table in self._measured)]
+        return [self.claims_table, *(table for _, table in self._measured)]
 
     @cached_property
     def _measured(self) -> list[tuple[str, TextTable]]:
         """The table of published numbers and the tables of the comparison, each paired with its metric's name."""
-        names = [*(measure.name for measure in self.found.measures), *[ROUNDS] * (self.found.target is not None)]
-        published = [] if self.published is None else [("published", self.published)]
-        return [*published, *zip(names, build_tables(self.found), strict=False), *list_budget_tables(self.found)]
+        names = [
+            *(measure.name for measure in self.comparison.measures),
+            *[ROUNDS_TO_TARGET] * (self.comparison.target is not None),
+        ]
+        published = [] if self.published_numbers_table is None else [("published", self.published_numbers_table)]
+        return [
+            *published,
+            *zip(names, build_tables(self.comparison), strict=False),
+            *list_budget_tables(self.comparison),
+        ]
 
     def as_json(self) -> dict[str, Any]:
         """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
-        comparison = self.found.as_json()
+        comparison = self.comparison.as_json()
         for strategy in comparison["strategies"]:
             for run in strategy["runs"]:
                 run["folder"] = run["folder"].rpartition("/")[2]
-                run["error"] = run["error"].replace(str(self.found.folder), ".")
+                run["error"] = run["error"].replace(str(self.comparison.folder), ".")
         return {
             "card": self.name,
             "title": self.card.title,
             "form": "quick" if self.quick else "full",
-            "changed": self.changed,
+            "changed": self.overrides,
             "source": vars(self.card.source),
             "ours": self.card.ours,
             "claims": [result.as_json() for result in self.claim_results],
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
-            "data": dict(self.data),
+            "data": dict(self.data_hashes),
             "schedules": self._collect_schedule_hashes(),
             "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured],
             "comparison": comparison,
@@ -164,7 +173,7 @@ class CardResult:
     def _collect_schedule_hashes(self) -> dict[str, str]:
         """Return the hash of the participation schedule by seed, or by label and seed for a variant that differs."""
         hashes: dict[str, str] = {}
-        for entry in self.found.entries:
-            key = f"{entry.label} {entry.seed}" if entry.label in self.found.marks else str(entry.seed)
+        for entry in self.comparison.entries:
+            key = f"{entry.label} {entry.seed}" if entry.label in self.comparison.difference_notes else str(entry.seed)
             hashes.setdefault(key, str(entry.outcome.summary.get("schedule_hash") or ""))
         return hashes

@@ -12,8 +12,8 @@ from typing import Literal
 
 from fedsim.analysis import paper_figure
 from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.curves.x_axis import find_source, replace_x_axis
-from fedsim.analysis.figures import Panel, draw
+from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_x_axis
+from fedsim.analysis.figures import Panel, render_panels_png
 from fedsim.analysis.frames import describe_stored_run, open_for_reading
 from fedsim.analysis.grouping import (
     RunDescription,
@@ -26,16 +26,16 @@ from fedsim.analysis.grouping import (
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.page import page
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import HEADLINES, get_display_name, get_metric_bounds
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_bounds
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import Pair, Series, list_metric_names, read_series
+from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_series
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters
 
-Kind = Literal["pdf", "svg", "png", "html"]
-KINDS: tuple[Kind, ...] = ("pdf", "svg", "png", "html")
+FigureFormat = Literal["pdf", "svg", "png", "html"]
+FIGURE_FORMATS: tuple[FigureFormat, ...] = ("pdf", "svg", "png", "html")
 log = logging.getLogger(__name__)
 FIGURE_FILE = "figure.pdf"
 MAX_POINTS = 400
@@ -48,7 +48,7 @@ class CurveFigure:
 
     store: Store
     rows: tuple[RunRow, ...]
-    asked: Figure
+    config: Figure
 
     @cached_property
     def title(self) -> str:
@@ -57,13 +57,13 @@ class CurveFigure:
 
     @property
     def _x_source(self) -> str:
-        return find_source(self.asked.x)
+        return get_metric_for_axis(self.config.x)
 
     @cached_property
     def metrics(self) -> tuple[str, ...]:
         """The names of the metrics to plot. Raises ScenarioError if none of the runs has a requested metric."""
         available = sorted({name for row in self.rows for name in list_metric_names(self.store, row.run)})
-        wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self._x_source)] * (self.asked.x != ROUND)
+        wanted = [("--y", name) for name in self.config.y or ()] + [("--x", self._x_source)] * (self.config.x != ROUND)
         problems = [
             f"{key}: these runs have no metric {name}{did_you_mean(name, available)}"
             for key, name in wanted
@@ -71,15 +71,15 @@ class CurveFigure:
         ]
         if problems:
             raise ScenarioError("\n".join(problems))
-        if self.asked.y is not None:
-            return self.asked.y
-        first = next((name for name in HEADLINES if name in available), None)
+        if self.config.y is not None:
+            return self.config.y
+        first = next((name for name in MAIN_METRICS if name in available), None)
         if first is None:
             raise ScenarioError(f"--y: choose a metric to plot; the runs have {', '.join(available) or 'none yet'}")
         return (first,)
 
     @cached_property
-    def series_by_run(self) -> Mapping[Pair, Series]:
+    def series_by_run(self) -> Mapping[RunMetricKey, Series]:
         """The (rounds, values) arrays to plot, read from the results database, by (run id, metric)."""
         wanted = {*self.metrics, self._x_source} - {ROUND}
         return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
@@ -89,7 +89,7 @@ class CurveFigure:
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
         runs = [describe_stored_run(row, name) for name, row in zip(names, ordered, strict=True)]
-        key = self.asked.panels
+        key = self.config.panels
         if key is None:
             yield "", runs
             return
@@ -104,10 +104,10 @@ class CurveFigure:
             )
 
     @property
-    def not_counted(self) -> str:
+    def excluded_runs_note(self) -> str:
         """A note on the failed, unfinished or repeated runs that the curves omit, or an empty string."""
         return describe_excluded_runs(
-            group for _, runs in self._iterate_facets() for group in group_by_scenario(runs) if group.results
+            group for _, runs in self._iterate_facets() for group in group_by_scenario(runs) if group.successful_run_ids
         )
 
     @cached_property
@@ -121,7 +121,7 @@ class CurveFigure:
                 curves = {label: curve for label, curve in curves.items() if len(curve.rounds)}
                 title = ", ".join(filter(None, (get_display_name(metric), caption)))
                 if curves:
-                    subplots.append(Panel(title, curves, metric, over=self.asked.x))
+                    subplots.append(Panel(title, curves, metric, x_axis=self.config.x))
         if not subplots:
             raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
         return subplots
@@ -129,25 +129,29 @@ class CurveFigure:
     def _compute_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
         """Return a metric's mean curve and confidence band over the seeds of one scenario, on the chosen x axis."""
         wanted = {metric, self._x_source} - {ROUND}
-        runs = [run for run in group.by_seed.values() if all((run, name) in self.series_by_run for name in wanted)]
+        runs = [
+            run for run in group.run_id_by_seed.values() if all((run, name) in self.series_by_run for name in wanted)
+        ]
         band = compute_band(
-            [self.series_by_run[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results)
+            [self.series_by_run[run, metric] for run in runs],
+            max_points=MAX_POINTS,
+            is_finished=bool(group.successful_run_ids),
         )
         band = band.clip_to_range(*get_metric_bounds(metric))
-        if self.asked.x == ROUND:
+        if self.config.x == ROUND:
             return band
-        return replace_x_axis(band, self.asked.x, [self.series_by_run[run, self._x_source] for run in runs])
+        return replace_x_axis(band, self.config.x, [self.series_by_run[run, self._x_source] for run in runs])
 
-    def render(self, kind: Kind, only: Panel | None = None) -> bytes:
+    def render(self, kind: FigureFormat, only: Panel | None = None) -> bytes:
         """Return the figure, or the single subplot `only`, as PDF, SVG, PNG or HTML. PDF and SVG are paper-sized."""
         title, panels = escape_control_characters(self.title), self.panels if only is None else [only]
         if kind == "png":
-            return draw(title, panels)
+            return render_panels_png(title, panels)
         if kind == "html":
             return page(self.title, panels).encode()
-        return paper_figure.render_vector_figure(title, panels, kind, self.asked.width)
+        return paper_figure.render_vector_figure(title, panels, kind, self.config.width)
 
-    def render_panels(self, kind: Kind) -> dict[str, bytes]:
+    def render_panels(self, kind: FigureFormat) -> dict[str, bytes]:
         """Render each subplot as a separate file. Returns the contents by a name derived from the subplot's title."""
         return {re.sub(r"\W+", "-", panel.title).strip("-"): self.render(kind, panel) for panel in self.panels}
 

@@ -11,16 +11,16 @@ from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_band
 from fedsim.analysis.figures import Panel
 from fedsim.metrics.registry import get_metric_or_placeholder
 
-Measured = tuple[Rounds, Vector]
-UP = "bytes_up"
-SENT = ("bytes_exchanged", UP)
+MetricSeries = tuple[Rounds, Vector]
+BYTES_UP = "bytes_up"
+TRAFFIC_METRICS = ("bytes_exchanged", BYTES_UP)
 """The metrics for the bytes that clients send. The first that a run reports is used; gossip runs report both."""
-TIME, UPDATES = "virtual_s", "client_updates"
-ALIKE = 1.01
+TIME_AXIS, UPDATES_AXIS = "virtual_s", "client_updates"
+SIMILAR_BYTES_RATIO = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 
 
-def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[Measured]) -> ConfidenceBand:
+def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[MetricSeries]) -> ConfidenceBand:
     """Change a curve's x values from rounds to another metric, such as bytes sent, averaged over the seeds."""
     x_series = [accumulate_x_values(metric, series) for series in measured]
     if not x_series:
@@ -29,28 +29,28 @@ def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[Measur
     return replace(curve, rounds=x_values)
 
 
-def find_source(axis: str) -> str:
+def get_metric_for_axis(axis: str) -> str:
     """Return the recorded metric from which an x axis is computed, such as `cohort_size` for `client_updates`."""
-    return "cohort_size" if axis == UPDATES else axis
+    return "cohort_size" if axis == UPDATES_AXIS else axis
 
 
-def accumulate_x_values(metric: str, series: Measured) -> Measured:
+def accumulate_x_values(metric: str, series: MetricSeries) -> MetricSeries:
     """Convert a metric's (rounds, values) to x coordinates. Per-round amounts, such as bytes, become running totals."""
     (rounds, values), definition = series, get_metric_or_placeholder(metric)
-    if definition.adds_up or metric == UPDATES:
+    if definition.is_summable or metric == UPDATES_AXIS:
         values = np.cumsum(np.nan_to_num(values))
-    if rounds[0] > 0 and (definition.unit in ("bytes", "s") or metric == UPDATES):
+    if rounds[0] > 0 and (definition.unit in ("bytes", "s") or metric == UPDATES_AXIS):
         rounds, values = np.concatenate([[0], rounds]), np.concatenate([[0.0], values])
     return rounds, values
 
 
-def plot_against_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | None:
+def plot_against_bytes(panel: Panel, sent: Mapping[str, Sequence[MetricSeries]]) -> Panel | None:
     """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
 
     `sent` maps each label to one series of bytes per round for each seed.
     """
-    curves = {label: replace_x_axis(curve, UP, sent[label]) for label, curve in panel.curves.items()}
+    curves = {label: replace_x_axis(curve, BYTES_UP, sent[label]) for label, curve in panel.curves.items()}
     last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
-    if len(last) < 2 or min(last) <= 0 or max(last) <= ALIKE * min(last):
+    if len(last) < 2 or min(last) <= 0 or max(last) <= SIMILAR_BYTES_RATIO * min(last):
         return None
-    return replace(panel, title=f"{panel.title} over bytes", curves=curves, over=UP)
+    return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)

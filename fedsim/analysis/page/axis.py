@@ -19,18 +19,20 @@ class ChartAxis:
     low: float
     high: float
     log: bool = False
-    whole: bool = False
+    integer_ticks: bool = False
     """Whether ticks are restricted to integers."""
 
     @classmethod
-    def from_values(cls, values: Vector, *, log: bool = False, whole: bool = False, margin: float = 0.04) -> ChartAxis:
+    def from_values(
+        cls, values: Vector, *, log: bool = False, integer_ticks: bool = False, margin: float = 0.04
+    ) -> ChartAxis:
         """Return an axis that covers the finite `values` with a small margin."""
         finite = values[np.isfinite(values)]
         low, high = (float(finite.min()), float(finite.max())) if len(finite) else (0.0, 1.0)
         if log:
-            return cls(low / 1.15, high * 1.15, True, whole)
+            return cls(low / 1.15, high * 1.15, True, integer_ticks)
         padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
-        return cls(low - padding, high + padding, False, whole)
+        return cls(low - padding, high + padding, False, integer_ticks)
 
     def to_positions(self, values: Any) -> Vector:
         """Map values to positions: 0 at the low end of the axis and 1 at the high end."""
@@ -55,7 +57,7 @@ class ChartAxis:
             steps = (1, 2, 5) if self.high / self.low < 100 else (1,)
             ticks = [step * 10.0**decade for decade in decades for step in steps]
         else:
-            locator = MaxNLocator(max_ticks, steps=[1, 2, 2.5, 5, 10], integer=self.whole)
+            locator = MaxNLocator(max_ticks, steps=[1, 2, 2.5, 5, 10], integer=self.integer_ticks)
             ticks = [float(value) for value in locator.tick_values(self.low, self.high)]
         # A tick at the end of the axis may lie outside it by a rounding error.
         inside = [value for value in ticks if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]

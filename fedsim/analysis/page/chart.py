@@ -16,7 +16,7 @@ from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.page.axis import ChartAxis
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
 
-COLOURS = 8
+NUM_CURVE_STYLES = 8
 """The number of distinct curve styles. The colors are in `look.css` and the dash patterns in `page.css`."""
 Vector = npt.NDArray[np.float64]
 
@@ -26,7 +26,7 @@ def render_curves(panel: Panel, labels: Sequence[str]) -> str:
     log_floor = panel.log_axis_floor
     drawn = {label: _keep_positive_points(curve) if log_floor else curve for label, curve in panel.curves.items()}
     x = ChartAxis.from_values(
-        np.concatenate([c.rounds for c in drawn.values()]), whole=panel.over == "round", margin=0.0
+        np.concatenate([c.rounds for c in drawn.values()]), integer_ticks=panel.x_axis == "round", margin=0.0
     )
     values = [c.mean for c in drawn.values()]
     if not log_floor:
@@ -34,7 +34,7 @@ def render_curves(panel: Panel, labels: Sequence[str]) -> str:
     y = ChartAxis.from_values(
         np.concatenate([*values, [] if panel.target is None else [panel.target]]),
         log=bool(log_floor),
-        whole=get_metric_or_placeholder(panel.metric).whole and not log_floor,
+        integer_ticks=get_metric_or_placeholder(panel.metric).is_count and not log_floor,
     )
     shapes = []
     for label, curve in drawn.items():
@@ -46,21 +46,23 @@ def render_curves(panel: Panel, labels: Sequence[str]) -> str:
             outline_x = np.concatenate([curve.rounds[finite], curve.rounds[finite][::-1]])
             outline_y = np.concatenate([np.minimum(curve.high, y.high)[finite], low[finite][::-1]])
             shapes.append(
-                f'<polygon class="s{k} c{k % COLOURS}" '
+                f'<polygon class="s{k} c{k % NUM_CURVE_STYLES}" '
                 f'points="{_format_svg_points(x.to_positions(outline_x), y.to_positions(outline_y))}"/>'
             )
         points = _format_svg_points(x.to_positions(curve.rounds), y.to_positions(curve.mean))
-        shapes.append(f'<polyline class="s{k} c{k % COLOURS}" data-label="{escape(label)}" points="{points}"/>')
+        shapes.append(
+            f'<polyline class="s{k} c{k % NUM_CURVE_STYLES}" data-label="{escape(label)}" points="{points}"/>'
+        )
     if panel.target is not None:
         target_y = 1000 * (1 - float(y.to_positions(panel.target)))
         shapes.append(f'<line class="target" x1="0" x2="1000" y1="{target_y:.1f}" y2="{target_y:.1f}"/>')
     limits = f"{x.low!r} {x.high!r} {y.low!r} {y.high!r} {'log' if y.log else 'linear'}"
     unit = f"<p class='unit'>{escape(panel.unit)}</p>" if panel.unit else ""
     body = (
-        f'<div class="plot" data-ends="{limits}" data-over="{escape(get_display_name(panel.over))}">'
+        f'<div class="plot" data-ends="{limits}" data-over="{escape(get_display_name(panel.x_axis))}">'
         f"{_render_grid_lines(y)}"
         f'<svg viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true">{"".join(shapes)}</svg>'
-        f'{_render_tick_labels(x, y)}</div><p class="across">{escape(get_display_name(panel.over))}</p>'
+        f'{_render_tick_labels(x, y)}</div><p class="across">{escape(get_display_name(panel.x_axis))}</p>'
     )
     return _render_figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
 
@@ -74,12 +76,12 @@ def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
     x = ChartAxis.from_values(np.array(ends))
     zero, rows = 100 * float(x.to_positions(0.0)), []
     for row, (label, difference) in enumerate(panel.rows.items()):
-        k = (labels.index(label) if label in labels else row) % COLOURS
+        k = (labels.index(label) if label in labels else row) % NUM_CURVE_STYLES
         low, mean, high = (
             100 * float(x.to_positions(value)) for value in (difference.low, difference.mean, difference.high)
         )
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
-        dot = f'<b class="{"full" if difference.verdict else "open"}" style="left:{mean:.2f}%"></b>'
+        dot = f'<b class="{"full" if difference.significant_side else "open"}" style="left:{mean:.2f}%"></b>'
         description = (
             f"{difference.mean:.4g} [{difference.low:.4g}, {difference.high:.4g}], p = {difference.p_value:.3g}"
         )

@@ -35,7 +35,7 @@ class PageSection:
         return cls(table.title, f"<div {attributes}>{html}</div>", folded)
 
     @property
-    def name(self) -> str:
+    def anchor(self) -> str:
         """The HTML id that links use to jump to this section. It is derived from the title."""
         return re.sub(r"\W+", "-", self.title.partition(" (")[0].lower()).strip("-")
 
@@ -43,9 +43,9 @@ class PageSection:
         """Return the section's HTML, with a heading that links to itself."""
         title = escape(self.title)
         if self.folded:
-            return f'<details class="card" id="{self.name}"><summary>{title}</summary>{self.body}</details>'
-        heading = f'<h2><a href="#{self.name}">{title}</a></h2>'
-        return f'<section class="card part" id="{self.name}">{heading}{self.body}</section>'
+            return f'<details class="card" id="{self.anchor}"><summary>{title}</summary>{self.body}</details>'
+        heading = f'<h2><a href="#{self.anchor}">{title}</a></h2>'
+        return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
 
 
 def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
@@ -69,7 +69,7 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
     labels = list_curve_labels(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
-        f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % chart.COLOURS}">{sample}'
+        f'<li><button type="button" aria-pressed="true" data-curve="{k}" class="c{k % chart.NUM_CURVE_STYLES}">{sample}'
         f"{escape(label)}</button></li>"
         for k, label in enumerate(labels)
     )
@@ -78,7 +78,7 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
         for panel in panels
     )
     links = "".join(
-        f'<li><a href="#{section.name}">{escape(section.title.partition(" (")[0])}</a></li>' for section in sections
+        f'<li><a href="#{section.anchor}">{escape(section.title.partition(" (")[0])}</a></li>' for section in sections
     )
     package = files(__package__)
     style, script = ((package / name).read_text("utf-8") for name in ("look.css", "page.js"))

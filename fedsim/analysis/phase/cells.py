@@ -32,9 +32,9 @@ class PhaseAxis:
 
     key: str
     values: tuple[Any, ...]
-    ratio: bool = False
+    is_logarithmic: bool = False
     """Whether the values are spaced geometrically instead of linearly."""
-    finer: tuple[float, ...] = field(default=(), repr=False)
+    unrounded_values: tuple[float, ...] = field(default=(), repr=False)
     """For a range with integer limits: the unrounded values, which are used if the key accepts fractions."""
 
 
@@ -84,7 +84,7 @@ class PhaseCell:
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
-    def margins(self) -> dict[str, ConfidenceInterval]:
+    def error_ratios_to_best(self) -> dict[str, ConfidenceInterval]:
         """The ratio of each strategy's update error to that of the best strategy, paired over seeds."""
         if not self.ranking:
             return {}
@@ -94,7 +94,7 @@ class PhaseCell:
     @property
     def winner(self) -> str | None:
         """The strategy whose update error is significantly lower than that of every other strategy, or None."""
-        clear = all(margin.low > 1 for margin in self.margins.values())
+        clear = all(margin.low > 1 for margin in self.error_ratios_to_best.values())
         return self.ranking[0] if self.ranking and clear else None
 
 

@@ -34,13 +34,13 @@ class BorderValidation:
     """
 
     cell: PhaseCell
-    better: str
-    other: str
+    predicted_winner: str
+    neighbor_winner: str
     distances: tuple[Vector, Vector]
     losses: tuple[Vector, Vector]
 
     @property
-    def distance(self) -> ConfidenceInterval:
+    def log_distance_ratio(self) -> ConfidenceInterval:
         """The log ratio of two strategies' distances to the model trained with full participation, paired over seeds.
 
         A negative value means that the predicted winner ended closer.
@@ -50,13 +50,13 @@ class BorderValidation:
         return t_interval(better - other)
 
     @property
-    def loss(self) -> ConfidenceInterval:
+    def loss_difference(self) -> ConfidenceInterval:
         """The predicted winner's test loss minus the other strategy's, paired over seeds. Negative is as predicted."""
         return t_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
-class ConfirmedShare:
+class ConfirmationRate:
     """How often training confirmed the strategy that a phase map predicted to be best, out of `trials` tests."""
 
     confirmed: int
@@ -65,7 +65,7 @@ class ConfirmedShare:
     """The number of trials with a significant difference in the opposite direction."""
 
     @classmethod
-    def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmedShare:
+    def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmationRate:
         """Count the confirmed predictions, given one paired difference per test. A negative mean confirms one."""
         measured = [difference for difference in differences if difference.count]
         return cls(
@@ -77,7 +77,7 @@ class ConfirmedShare:
     def __str__(self) -> str:
         """Format the number of confirmed predictions, with a 95% Wilson (1927) interval for their proportion.
 
-        >>> str(ConfirmedShare(9, 10, 0)), str(ConfirmedShare(0, 0, 0))
+        >>> str(ConfirmationRate(9, 10, 0)), str(ConfirmationRate(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
         """
         if not self.trials:
@@ -132,19 +132,19 @@ class PhaseMap:
         return max((run.exit_code for run in self.failed), default=0)
 
     @property
-    def judged(self) -> str:
+    def updates_description(self) -> str:
         """Text for titles that says how many updates the error is averaged over, such as "the mean of 5 updates"."""
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
-    def nearer(self) -> ConfirmedShare:
+    def confirmed_by_distance(self) -> ConfirmationRate:
         """How often the strategy predicted to be best ended closer to the model trained with full participation."""
-        return ConfirmedShare.from_differences([trial.distance for trial in self.trials])
+        return ConfirmationRate.from_differences([trial.log_distance_ratio for trial in self.trials])
 
     @property
-    def lower(self) -> ConfirmedShare:
+    def confirmed_by_loss(self) -> ConfirmationRate:
         """How often the strategy predicted to be best ended with a lower test loss than its competitor."""
-        return ConfirmedShare.from_differences([trial.loss for trial in self.trials])
+        return ConfirmationRate.from_differences([trial.loss_difference for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
@@ -168,10 +168,19 @@ class PhaseMap:
         for trial in self.trials:
             numbers = [
                 value
-                for interval in (trial.distance, trial.loss)
+                for interval in (trial.log_distance_ratio, trial.loss_difference)
                 for value in (interval.mean, interval.low, interval.high)
             ]
-            rows.append([trial.cell.x, trial.cell.y, trial.better, trial.other, *numbers, trial.distance.mean < 0])
+            rows.append(
+                [
+                    trial.cell.x,
+                    trial.cell.y,
+                    trial.predicted_winner,
+                    trial.neighbor_winner,
+                    *numbers,
+                    trial.log_distance_ratio.mean < 0,
+                ]
+            )
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
     def as_table(self) -> TextTable:
@@ -183,7 +192,7 @@ class PhaseMap:
             rows.append((str(self.y.values[row]), *(_choose_cell_letter(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
-        title = f"lowest squared error of {self.judged}: {names}; lowercase: not significant"
+        title = f"lowest squared error of {self.updates_description}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
@@ -195,7 +204,7 @@ def _choose_cell_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
 
 
 def _build_row(phase_map: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
-    errors, error, margin = cell.errors[label], cell.compute_error(label), cell.margins.get(label)
+    errors, error, margin = cell.errors[label], cell.compute_error(label), cell.error_ratios_to_best.get(label)
     return {
         phase_map.x.key: cell.x,
         phase_map.y.key: cell.y,

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.figures import COLOURS
+from fedsim.analysis.figures import COLORS
 from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell
-from fedsim.system.plot_style import INK, SOFT, STYLE
+from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR
 from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
@@ -22,20 +22,20 @@ if TYPE_CHECKING:
 
     from fedsim.analysis.phase.map import PhaseMap
 
-CLEAR = 3.0
+FULL_COLOR_RATIO = 3.0
 """The error ratio between runner-up and winner at which a cell gets the full color."""
-FIELD = 0.62
+CELL_INCHES = 0.62
 """The size of a cell, in inches."""
 _STYLE: dict[Any, Any] = STYLE | {"hatch.linewidth": 0.7, "pdf.fonttype": 42}
 
 
-def draw(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
+def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
     """Render a phase map as the bytes of a PNG or PDF file."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
     columns, rows = len(phase_map.x.values), len(phase_map.y.values)
-    width, height = max(5.6, FIELD * columns + 1.2), FIELD * rows + 1.7
+    width, height = max(5.6, CELL_INCHES * columns + 1.2), CELL_INCHES * rows + 1.7
     with rc_context(_STYLE):
         figure = Figure(figsize=(width, height))
         figure.set_layout_engine("constrained", w_pad=0.1, h_pad=0.08, rect=(0, 0.42 / height, 1, 1 - 0.42 / height))
@@ -46,7 +46,7 @@ def draw(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _label_region(axes, label, phase_map.cells)
         _mark_trials(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
-        subject = phase_map.judged
+        subject = phase_map.updates_description
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
         figure.text(0.015, 0.1 / height, _format_legend(phase_map), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
@@ -59,7 +59,7 @@ def draw(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
 
 def get_strategy_color(label: str, strategies: Sequence[str]) -> str:
     """Return the plot color of a strategy, which depends on its position in `strategies`."""
-    return COLOURS[strategies.index(label) % len(COLOURS)]
+    return COLORS[strategies.index(label) % len(COLORS)]
 
 
 def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
@@ -68,15 +68,15 @@ def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
 
     corner = (cell.column - 0.5, cell.row - 0.5)
     if not cell.ranking:
-        axes.add_patch(Rectangle(corner, 1, 1, facecolor="white", edgecolor=SOFT, hatch="xx", lw=0))
+        axes.add_patch(Rectangle(corner, 1, 1, facecolor="white", edgecolor=AXIS_COLOR, hatch="xx", lw=0))
         return
     color = get_strategy_color(cell.ranking[0], strategies)
     if cell.winner is None:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.16, lw=0))
         axes.add_patch(Rectangle(corner, 1, 1, fill=False, edgecolor=color, hatch="///", lw=0, alpha=0.55))
         return
-    margin = min((ratio.mean for ratio in cell.margins.values()), default=CLEAR)
-    strength = min(1.0, log(max(margin, 1.0)) / log(CLEAR))
+    margin = min((ratio.mean for ratio in cell.error_ratios_to_best.values()), default=FULL_COLOR_RATIO)
+    strength = min(1.0, log(max(margin, 1.0)) / log(FULL_COLOR_RATIO))
     axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
@@ -105,7 +105,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
         va="center",
         fontsize=8.5,
         fontweight="bold",
-        color=INK,
+        color=TEXT_COLOR,
         path_effects=[withStroke(linewidth=2.6, foreground="white")],
         zorder=5,
     )
@@ -132,14 +132,14 @@ def _mark_trials(axes: Axes, phase_map: PhaseMap) -> None:
     """Mark each tested cell of a phase map with a dot if training confirmed its winner, and otherwise a cross."""
     count: dict[tuple[int, int], int] = {}
     for trial in phase_map.trials:
-        if not trial.distance.count:
+        if not trial.log_distance_ratio.count:
             continue
         position = (trial.cell.column, trial.cell.row)
         k = count[position] = count.get(position, -1) + 1
         marker: dict[str, Any] = (
-            {"marker": "o", "ms": 3.2} if trial.distance.mean < 0 else {"marker": "x", "ms": 4.4, "mew": 1.5}
+            {"marker": "o", "ms": 3.2} if trial.log_distance_ratio.mean < 0 else {"marker": "x", "ms": 4.4, "mew": 1.5}
         )
-        axes.plot(position[0] + 0.36 - 0.19 * k, position[1] - 0.36, color=INK, zorder=6, **marker)
+        axes.plot(position[0] + 0.36 - 0.19 * k, position[1] - 0.36, color=TEXT_COLOR, zorder=6, **marker)
 
 
 def _label_axes(axes: Axes, x: PhaseAxis, y: PhaseAxis) -> None:
@@ -161,8 +161,8 @@ def format_axis_value(value: Any) -> str:
 
 
 def _format_legend(phase_map: PhaseMap) -> str:
-    strength = f"full color: runner-up has at least {CLEAR:g} times the error; hatched: no significant winner (95 %)"
+    strength = f"full color: runner-up has at least {FULL_COLOR_RATIO:g} times the error; hatched: no significant winner (95 %)"
     if not phase_map.trials:
         return strength
-    agree = f"{phase_map.nearer.confirmed} of {phase_map.nearer.trials} pairs at borders"
+    agree = f"{phase_map.confirmed_by_distance.confirmed} of {phase_map.confirmed_by_distance.trials} pairs at borders"
     return f"{strength}\n● confirmed by training, × not confirmed: {agree}"

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.figures import COLOURS
+from fedsim.analysis.figures import COLORS
 from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.store.database import Store
-from fedsim.system.plot_style import INK
+from fedsim.system.plot_style import TEXT_COLOR
 
 
 @dataclass(frozen=True)
@@ -28,9 +28,9 @@ class ClusterAssignments:
     """
 
     rounds: npt.NDArray[np.int64]
-    of: npt.NDArray[np.int64]
+    cluster_ids: npt.NDArray[np.int64]
     leaves: npt.NDArray[np.int64]
-    joined: npt.NDArray[np.float64]
+    linkage: npt.NDArray[np.float64]
 
 
 def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | None:
@@ -58,18 +58,23 @@ def draw_clusters(runs: Sequence[tuple[str, ClusterAssignments]], width: float) 
     grid = figure.add_gridspec(len(runs), 2)
     for index, (label, assignments) in enumerate(runs):
         title = f": {label}" if len(runs) > 1 else ""
-        order = np.argsort(assignments.of[:, -1], kind="stable")
-        if len(assignments.joined):
+        order = np.argsort(assignments.cluster_ids[:, -1], kind="stable")
+        if len(assignments.linkage):
             order = assignments.leaves[
                 _draw_dendrogram(figure.add_subplot(grid[index, 0]), assignments, f"Ward's linkage{title}")
             ]
             # Clients that are not in the dendrogram come last.
-            order = np.concatenate([order, np.setdiff1d(np.arange(len(assignments.of)), order)])
-        axes = figure.add_subplot(grid[index, 1] if len(assignments.joined) else grid[index, :])
-        count = int(assignments.of.max()) + 1
-        colors = ListedColormap([COLOURS[k % len(COLOURS)] for k in range(count)])
+            order = np.concatenate([order, np.setdiff1d(np.arange(len(assignments.cluster_ids)), order)])
+        axes = figure.add_subplot(grid[index, 1] if len(assignments.linkage) else grid[index, :])
+        count = int(assignments.cluster_ids.max()) + 1
+        colors = ListedColormap([COLORS[k % len(COLORS)] for k in range(count)])
         axes.imshow(
-            assignments.of[order], aspect="auto", interpolation="nearest", cmap=colors, vmin=-0.5, vmax=count - 0.5
+            assignments.cluster_ids[order],
+            aspect="auto",
+            interpolation="nearest",
+            cmap=colors,
+            vmin=-0.5,
+            vmax=count - 0.5,
         )
         axes.set_title(f"Clusters{title}", loc="left", fontsize=11, fontweight="bold", parse_math=False)
         axes.set(xlabel="round", ylabel="client")
@@ -81,7 +86,7 @@ def draw_clusters(runs: Sequence[tuple[str, ClusterAssignments]], width: float) 
         axes.xaxis.set_major_formatter(partial(_format_round_tick, assignments.rounds))
         for cluster in range(count):
             axes.plot([], [], "s", color=colors(cluster), label=f"cluster {cluster}")
-        if count <= len(COLOURS):
+        if count <= len(COLORS):
             axes.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), frameon=False, fontsize=8)
     return render_png(figure)
 
@@ -96,13 +101,13 @@ def _draw_dendrogram(axes: Any, assignments: ClusterAssignments, title: str) -> 
 
     few = len(assignments.leaves) <= 40
     drawn = dendrogram(
-        assignments.joined,
+        assignments.linkage,
         ax=axes,
         orientation="left",
         labels=[str(client) for client in assignments.leaves] if few else None,
         no_labels=not few,
         leaf_font_size=7,
-        link_color_func=lambda _: INK,
+        link_color_func=lambda _: TEXT_COLOR,
     )
     axes.set_title(title, loc="left", fontsize=11, fontweight="bold", parse_math=False)
     axes.set(xlabel="distance", ylabel="client")

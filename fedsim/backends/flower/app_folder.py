@@ -14,11 +14,11 @@ from flwr.common.config import flatten_dict, get_project_config
 from flwr.supercore.object_ref import load_app
 
 from fedsim.core import ScenarioError
-from fedsim.plugins.source_files import is_library
+from fedsim.plugins.source_files import is_library_file
 from fedsim.plugins.stale_modules import find_edited_files
 from fedsim.scenario.messages import did_you_mean
 
-PAIR = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
+KEY_VALUE_PATTERN = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
 """One `key=value` pair of `--run-config`, in Flower's syntax."""
 
 
@@ -92,18 +92,18 @@ def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
         except (OSError, UnicodeDecodeError) as error:
             raise ScenarioError(f"--run-config: {text}: cannot be read: {error}") from error
         return
-    yield from ((rest, rest) for rest in PAIR.sub(" ", text).split())
-    yield from ((f"{key}={value}", f"{key} = {value}") for key, value in PAIR.findall(text))
+    yield from ((rest, rest) for rest in KEY_VALUE_PATTERN.sub(" ", text).split())
+    yield from ((f"{key}={value}", f"{key} = {value}") for key, value in KEY_VALUE_PATTERN.findall(text))
 
 
-def load(app: FlowerApp, half: str) -> Any:
+def import_app_component(app: FlowerApp, component: str) -> Any:
     """Import and return the app's `serverapp` or `clientapp`. The app's modules shadow others with the same names.
 
     Raises
     ------
     ScenarioError : the module or attribute does not exist.
     """
-    reference = {"serverapp": app.server, "clientapp": app.client}[half]
+    reference = {"serverapp": app.server, "clientapp": app.client}[component]
     module = reference.partition(":")[0]
     _prepare_import(app.folder, module.partition(".")[0])
     try:
@@ -113,7 +113,7 @@ def load(app: FlowerApp, half: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # a missing dependency of the app; the traceback shows what imports it
-        raise ScenarioError(f"{app.folder / 'pyproject.toml'}: {half}: there is no module {error.name}") from error
+        raise ScenarioError(f"{app.folder / 'pyproject.toml'}: {component}: there is no module {error.name}") from error
 
 
 def _loaded_modules(folder: Path) -> dict[str, str]:
@@ -123,7 +123,7 @@ def _loaded_modules(folder: Path) -> dict[str, str]:
         name: file
         for name, file in files.items()
         if name != "__main__" and file and folder.name in file  # a cheap filter, as there are thousands of modules
-        if Path(file).is_relative_to(folder) and not is_library(file)
+        if Path(file).is_relative_to(folder) and not is_library_file(file)
     }
 
 

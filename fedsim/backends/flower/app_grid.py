@@ -28,7 +28,7 @@ from fedsim.backends.flower.app_participation import AppParticipation
 from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.core import ClusterLostError
 
-OWN_HOST_WAIT = 0.25
+ASSIGNED_HOST_WAIT_FRACTION = 0.25
 """A message waits for its assigned host for this fraction of its timeout. After that, any host may take it."""
 
 
@@ -42,11 +42,11 @@ class PendingMessage:
 
     message: Message
     node: int
-    place: int
-    free_at: float
+    sequence_number: int
+    any_host_after: float
 
     @property
-    def key(self) -> str:
+    def message_id(self) -> str:
         """The id under which the ServerApp asks for the reply to this message."""
         return self.message.metadata.message_id
 
@@ -62,13 +62,13 @@ class AppGrid(FixedGrid):
         app: FlowerApp,
         num_nodes: int,
         num_hosts: int,
-        settled: Callable[[], None] | None = None,
-        world: AppParticipation | None = None,
+        on_idle: Callable[[], None] | None = None,
+        participation: AppParticipation | None = None,
     ) -> None:
         super().__init__(num_nodes)
-        self.world = world
+        self.participation = participation
         self.num_hosts = num_hosts
-        self._on_idle = settled
+        self._on_idle = on_idle
         self._contexts = [
             Context(
                 run_id=RUN_ID,
@@ -95,8 +95,8 @@ class AppGrid(FixedGrid):
         """Return the ids of the nodes that are available now: all nodes, unless participation is simulated."""
         with self._changed:
             self._raise_if_stopped()
-        if self.world is not None:
-            self.available = self.world.list_available_nodes(look=True).tolist()
+        if self.participation is not None:
+            self.available_nodes = self.participation.list_available_nodes(is_poll=True).tolist()
         return super().get_node_ids()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -106,9 +106,11 @@ class AppGrid(FixedGrid):
     def _queue_messages(self, messages: Iterable[Message], free_at: float) -> list[str]:
         ids, messages = [], list(messages)
         # Availability is decided once for the whole batch.
-        available = None if self.world is None else set(self.world.list_available_nodes(look=False).tolist())
-        if self.world is not None:
-            self.world.count_sent_batch(messages)
+        available = (
+            None if self.participation is None else set(self.participation.list_available_nodes(is_poll=False).tolist())
+        )
+        if self.participation is not None:
+            self.participation.count_training_batch(messages)
         for message in messages:
             with self._changed:
                 self._raise_if_stopped()
@@ -119,14 +121,14 @@ class AppGrid(FixedGrid):
                 if metadata.reply_to_message_id or metadata.ttl <= 0 or metadata.delivered_at:
                     raise ValueError(f"Invalid message: {message}")
                 problems = validate_message(message, is_reply_message=False)
-                node = self.node_of(message)
+                node = self.get_destination_node(message)
                 if not problems and not 0 <= node < self.num_nodes:
                     problems = [f"Invalid destination node ID for Message: {metadata.dst_node_id}"]
                 if problems:
                     log(ERROR, "; ".join(problems))
                     continue
-                if self.world is not None and available is not None:
-                    self.world.record_invitation(message, node)
+                if self.participation is not None and available is not None:
+                    self.participation.record_invitation(message, node)
                     if node not in available:
                         key, error_kind = message.metadata.message_id, "node_unavail"
                         self._sent[key] = message
@@ -138,10 +140,10 @@ class AppGrid(FixedGrid):
                 # Count per node, because this number seeds the random draws, which must not depend on the host.
                 self._messages_per_node[node] += 1
                 pending = PendingMessage(copy_message(message), node, self._messages_per_node[node], free_at)
-                self._sent[pending.key] = pending.message
+                self._sent[pending.message_id] = pending.message
                 self._waiting.append(pending)
                 self._changed.notify_all()
-            ids.append(pending.key)
+            ids.append(pending.message_id)
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
@@ -173,7 +175,7 @@ class AppGrid(FixedGrid):
         """Send messages and wait up to `timeout` seconds. Return the replies in message order."""
         began = time.monotonic()
         limit = inf if timeout is None else began + timeout
-        keys = self._queue_messages(messages, inf if timeout is None else began + OWN_HOST_WAIT * timeout)
+        keys = self._queue_messages(messages, inf if timeout is None else began + ASSIGNED_HOST_WAIT_FRACTION * timeout)
         replies: dict[str, Message] = {}
         with self._changed:
             while True:
@@ -191,12 +193,12 @@ class AppGrid(FixedGrid):
 
     # Called by the hosts
 
-    def wait_for_message(self, host: int, patience_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
+    def wait_for_message(self, host: int, timeout_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
         """Wait for a message that this worker may handle.
 
         Return it with its node's Flower `Context`, or None on timeout.
         """
-        until = time.monotonic() + patience_s
+        until = time.monotonic() + timeout_s
         with self._changed:
             while not self.closed:
                 now = time.monotonic()
@@ -207,7 +209,9 @@ class AppGrid(FixedGrid):
                     return pending, self._contexts[pending.node]
                 if now >= until:
                     break
-                self._changed.wait(min([until, *(a.free_at for a in self._waiting if a.free_at > now)]) - now)
+                self._changed.wait(
+                    min([until, *(a.any_host_after for a in self._waiting if a.any_host_after > now)]) - now
+                )
         return None
 
     def _find_next_message(self, host: int, now: float) -> PendingMessage | None:
@@ -217,7 +221,7 @@ class AppGrid(FixedGrid):
             if flower.message_ttl_has_expired(pending.message.metadata, time.time()):
                 self._waiting.remove(pending)
                 continue
-            may_handle = pending.node % self.num_hosts == host or pending.free_at <= now
+            may_handle = pending.node % self.num_hosts == host or pending.any_host_after <= now
             if may_handle and pending.node not in blocked_nodes:
                 return pending
             blocked_nodes.add(pending.node)  # the node's later messages must wait for this one
@@ -225,15 +229,15 @@ class AppGrid(FixedGrid):
 
     def deliver_reply(self, pending: PendingMessage, reply: Message, context: Context | None) -> None:
         """Pass the ClientApp's reply on to the ServerApp, and store the node's updated `Context` if there is one."""
-        reply.metadata.__dict__.update(_message_id=f"r{pending.key}", _reply_to_message_id=pending.key)
+        reply.metadata.__dict__.update(_message_id=f"r{pending.message_id}", _reply_to_message_id=pending.message_id)
         with self._changed:
             if context is not None:
                 self._contexts[pending.node] = context
             self._busy.discard(pending.node)
-            if self.world is not None:
-                self.world.record_reply(pending.node, reply)
-            if pending.key in self._sent:  # otherwise the ServerApp has stopped waiting for it
-                self._replies[pending.key] = reply
+            if self.participation is not None:
+                self.participation.record_reply(pending.node, reply)
+            if pending.message_id in self._sent:  # otherwise the ServerApp has stopped waiting for it
+                self._replies[pending.message_id] = reply
             if self._on_idle is not None and not self._busy and not self._waiting:
                 self._on_idle()
             self._changed.notify_all()
@@ -246,13 +250,13 @@ class AppGrid(FixedGrid):
 
     # Called by the main thread
 
-    def check(self) -> None:
+    def raise_if_host_failed(self) -> None:
         """Raise the recorded error if a worker process that runs the ClientApp has failed."""
         if self._failure is not None:
             raise self._failure
 
     def _raise_if_stopped(self) -> None:
-        self.check()
+        self.raise_if_host_failed()
         if self.closed:
             raise ClusterLostError("the Flower app has ended, so its ServerApp cannot send or receive more messages")
 

@@ -18,7 +18,7 @@ from flwr.clientapp import ClientApp
 from flwr.common.constant import ErrorCode
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.backends.flower.app_folder import FlowerApp, load
+from fedsim.backends.flower.app_folder import FlowerApp, import_app_component
 from fedsim.clients import numerics
 from fedsim.clients.custom.generators import seed_generators
 from fedsim.core import ScenarioError
@@ -34,11 +34,11 @@ class AppHost:
     """Loads a Flower app's ClientApp and runs it on the messages for any of the app's simulated nodes."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
-        numerics.pin_numerics()
+        numerics.set_reproducible_numerics()
         set_task_identity()
         self.seed = seed
         self.folder = app.folder
-        self.app: ClientApp = load(app, "clientapp")
+        self.app: ClientApp = import_app_component(app, "clientapp")
 
     def handle(self, message: Message, context: Context, key: tuple[int, ...]) -> tuple[Message, Context | None]:
         """Return the reply to a message and the node's new context, which is None if the app failed.

@@ -19,13 +19,13 @@ import numpy as np
 from flwr.app import ArrayRecord, Message, MessageType
 from flwr.serverapp.strategy import Strategy
 
-from fedsim.core import Process
+from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Ids
 
-USUAL_POLLS = 2
+POLLS_PER_ROUND = 2
 """How often a Flower strategy polls the nodes to configure a round. Any further poll means that it is waiting."""
-CONFIGURE = ("configure_train", "configure_evaluate")
-AGGREGATE = {"aggregate_train": "client", "aggregate_evaluate": "evaluate"}
+CONFIGURE_METHODS = ("configure_train", "configure_evaluate")
+AGGREGATE_METHODS = {"aggregate_train": "client", "aggregate_evaluate": "evaluate"}
 """The strategy's aggregation methods, each with the group under which its metrics are logged."""
 
 
@@ -38,9 +38,9 @@ class ObservedRound:
     """
 
     round: int
-    present: Ids
-    asked: set[int] = field(default_factory=set)
-    answered: set[int] = field(default_factory=set)
+    available: Ids
+    invited: set[int] = field(default_factory=set)
+    replied: set[int] = field(default_factory=set)
     failed: dict[int, str] = field(default_factory=dict)
     metrics: dict[str, dict[str, float]] = field(default_factory=dict)
 
@@ -51,10 +51,12 @@ class AppParticipation:
     The callback `on_round_end` receives the `ObservedRound` of each round when that round ends.
     """
 
-    def __init__(self, process: Process, over: Callable[[ObservedRound], None] | None = None) -> None:
+    def __init__(
+        self, process: ParticipationProcess, on_round_end: Callable[[ObservedRound], None] | None = None
+    ) -> None:
         self.process = process
         self.params: dict[str, Any] = {}
-        self._on_round_end = over
+        self._on_round_end = on_round_end
         self._extra_rounds = 0
         self._batches = 0
         self._round: int | None = None
@@ -72,7 +74,7 @@ class AppParticipation:
         finally:
             self._polls = None
 
-    def list_available_nodes(self, *, look: bool) -> Ids:
+    def list_available_nodes(self, *, is_poll: bool) -> Ids:
         """Return the nodes that are available in the current round.
 
         `is_poll` means that the ServerApp has asked for the list. If it asks repeatedly, it is waiting for more nodes,
@@ -80,25 +82,25 @@ class AppParticipation:
         """
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
-            if look and self._polls is not None:
-                self._extra_rounds += self._polls >= USUAL_POLLS
+            if is_poll and self._polls is not None:
+                self._extra_rounds += self._polls >= POLLS_PER_ROUND
                 self._polls += 1
             available = self.process.cohort(round + self._extra_rounds)
             if round and (self._current is None or self._current.round < round):
                 self.close()
                 self._current = ObservedRound(round, available)
             # No node has been asked yet, so use the availability from the strategy's latest poll.
-            elif self._current is not None and not self._current.asked:
-                self._current.present = available
+            elif self._current is not None and not self._current.invited:
+                self._current.available = available
             return available
 
     def record_invitation(self, message: Message, node: int) -> None:
         """Record that a node was asked to train in the current round. Other types of message are ignored."""
         if message.metadata.message_type.startswith(MessageType.TRAIN) and self._current is not None:
             with self._lock:
-                self._current.asked.add(node)
+                self._current.invited.add(node)
 
-    def count_sent_batch(self, messages: Iterable[Message]) -> None:
+    def count_training_batch(self, messages: Iterable[Message]) -> None:
         """Count a batch that contains training messages.
 
         In a ServerApp with its own loop, each such batch is a round.
@@ -113,7 +115,7 @@ class AppParticipation:
             if reply.has_error():
                 self._current.failed[node] = str(reply.error.reason)
             else:
-                self._current.answered.add(node)
+                self._current.replied.add(node)
 
     def record_metrics(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
         """Record a round's metrics under `kind`: `client` (training), `evaluate` (on the clients) or `server`."""
@@ -144,14 +146,14 @@ class AppParticipation:
             evaluate = options.get("evaluate_fn")
             if evaluate is not None:
                 options["evaluate_fn"] = lambda round, arrays: participation._evaluate(evaluate, round, arrays)
-            for method in CONFIGURE:
+            for method in CONFIGURE_METHODS:
                 setattr(strategy, method, participation._wrap_configure(getattr(strategy, method)))
-            for method, kind in AGGREGATE.items():
+            for method, kind in AGGREGATE_METHODS.items():
                 setattr(strategy, method, participation._wrap_aggregate(getattr(strategy, method), kind))
             try:
                 result = start(strategy, grid, initial_arrays, **options)
             finally:
-                for method in (*CONFIGURE, *AGGREGATE):
+                for method in (*CONFIGURE_METHODS, *AGGREGATE_METHODS):
                     # The wrappers were set on the instance, so removing them restores the class's methods.
                     vars(strategy).pop(method, None)
                 participation._round = None

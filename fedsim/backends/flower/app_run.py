@@ -17,16 +17,16 @@ from flwr.app import Context, RecordDict
 from flwr.serverapp import ServerApp
 from flwr.supercore import log
 
-from fedsim.backends.flower.app_folder import FlowerApp, load
+from fedsim.backends.flower.app_folder import FlowerApp, import_app_component
 from fedsim.backends.flower.app_grid import AppGrid
 from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, RemoteAppHost
 from fedsim.backends.flower.app_participation import AppParticipation
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
-from fedsim.clients.custom.generators import get_generator_states, put_back, seeded_generators
+from fedsim.clients.custom.generators import get_generator_states, restore_generator_states, seeded_generators
 from fedsim.core import ClusterLostError, ScenarioError
 
-WAITS = {"sample_nodes": ("min_available_nodes", "sample_size"), "wait_for": ("num_clients",)}
+NODE_WAIT_FUNCTIONS = {"sample_nodes": ("min_available_nodes", "sample_size"), "wait_for": ("num_clients",)}
 """Flower's functions that wait for nodes, each with the local variables that hold the required number."""
 MAX_TIMEOUT_S = 3600.0
 """A wait with a timeout of at most this many seconds is allowed to time out."""
@@ -40,7 +40,7 @@ def run_app(
     hosts: int = 0,
     address: str = "local",
     seed: int = 0,
-    world: AppParticipation | None = None,
+    participation: AppParticipation | None = None,
 ) -> float:
     """Run a Flower app to completion, and return the ServerApp's duration in seconds.
 
@@ -51,7 +51,7 @@ def run_app(
     hosts : the number of Ray actors that run the ClientApp. With 0, it runs in this thread.
     address : the Ray cluster's address, or `local`.
     seed : the seed for the app's random generators.
-    world : controls which nodes are available, and records the rounds. By default, all are always available.
+    participation : controls which nodes are available, and records the rounds. By default, all are always available.
 
     Raises
     ------
@@ -59,10 +59,10 @@ def run_app(
     ClusterLostError : a host died.
     """
     if hosts == 0:
-        return _run_in_process(app, num_nodes, seed, world)
+        return _run_in_process(app, num_nodes, seed, participation)
     with open_ray_session(address, hosts):
         check_versions()
-        return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, world)
+        return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, participation)
 
 
 def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
@@ -70,7 +70,7 @@ def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppPartici
     saved_states: list[Any] = []
 
     def restore_random_state() -> None:
-        put_back(saved_states.pop())
+        restore_generator_states(saved_states.pop())
 
     grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
     with _run_server(app, grid, seed) as server:
@@ -82,7 +82,7 @@ def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppPartici
             pending, context = work
             if not saved_states:  # save the ServerApp's random state, which is restored once no client work remains
                 saved_states.append(get_generator_states())
-            reply, new_context = host.handle(pending.message, context, (pending.node + 1, pending.place))
+            reply, new_context = host.handle(pending.message, context, (pending.node + 1, pending.sequence_number))
             _log_failure(pending.node, reply.error.reason if new_context is None else None)
             grid.deliver_reply(pending, reply, new_context)
     return server.seconds
@@ -100,7 +100,7 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
             _print_output(output)
             if problem is not None:
                 raise ScenarioError(problem)
-        grid = AppGrid(app, num_nodes, num_hosts, world=world)
+        grid = AppGrid(app, num_nodes, num_hosts, participation=world)
         for number, worker in enumerate(actors):
             threading.Thread(
                 target=_forward_messages, args=(grid, number, worker), name=f"app-host-{number}", daemon=True
@@ -122,7 +122,7 @@ def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
             work = grid.wait_for_message(number)
             if work is not None:
                 pending, context = work
-                seed_key = (pending.node + 1, pending.place)
+                seed_key = (pending.node + 1, pending.sequence_number)
                 reply, new_context, output = _wait_for_result(actor.handle.remote(pending.message, context, seed_key))
                 _print_output(output)
                 _log_failure(pending.node, reply.error.reason if new_context is None else None)
@@ -166,8 +166,8 @@ class _ServerAppThread:
         self.grid = grid
         self.seconds = 0.0
         self.failure: BaseException | None = None
-        self._app: ServerApp = load(app, "serverapp")
-        if grid.world is not None and self._app._main is None:
+        self._app: ServerApp = import_app_component(app, "serverapp")
+        if grid.participation is not None and self._app._main is None:
             # A legacy ServerApp polls the nodes from a background thread, and sends each message separately.
             text = "a legacy ServerApp (server_fn) samples clients from an outdated list of available nodes"
             raise ScenarioError(f"--participation: {text}; use a function with @app.main(), or remove this option")
@@ -203,10 +203,10 @@ class _ServerAppThread:
 
         Flower would wait forever, but no further nodes can connect to a simulation.
         """
-        self.grid.check()
+        self.grid.raise_if_host_failed()
         frame = sys._current_frames().get(self._thread.ident or 0)  # only the stack shows what it is waiting for
         while frame is not None:
-            names = WAITS.get(frame.f_code.co_name, ())
+            names = NODE_WAIT_FUNCTIONS.get(frame.f_code.co_name, ())
             limit_s = frame.f_locals.get("timeout", inf)
             # Check the module too, because an app may define functions with the same names.
             if names and limit_s > MAX_TIMEOUT_S and str(frame.f_globals.get("__name__", "")).startswith("flwr."):
@@ -224,7 +224,10 @@ class _ServerAppThread:
 def _run_server(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_ServerAppThread]:
     """Run the ServerApp during the block, and raise its exception, if any, afterward."""
     server = _ServerAppThread(app, grid)
-    with seeded_generators(seed, 0, 0), nullcontext() if grid.world is None else grid.world.recording_rounds():
+    with (
+        seeded_generators(seed, 0, 0),
+        nullcontext() if grid.participation is None else grid.participation.recording_rounds(),
+    ):
         server.start()
         try:
             yield server

@@ -24,20 +24,20 @@ from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
-from fedsim.clients.custom.generators import get_generator_states, put_back
-from fedsim.clients.custom.kernel import CustomResult, Shared, convert_metrics
+from fedsim.clients.custom.generators import get_generator_states, restore_generator_states
+from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
 from fedsim.clients.custom.model import VectorizedModule
-from fedsim.core import ClientData, LocalWork
+from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters
 from fedsim.core.flower_project import FlowerProject, find_learning_rate_option
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder
 
-EXAMPLES = "num-examples"
+NUM_EXAMPLES_KEY = "num-examples"
 
 
 @dataclass(frozen=True)
-class AppWork:
+class ClientAppTraining:
     """The settings for local training with a Flower ClientApp, with the app's source files for other machines."""
 
     project: FlowerProject
@@ -48,17 +48,17 @@ class AppWork:
     @classmethod
     def from_scenario(
         cls, project: FlowerProject, run_config: Mapping[str, Any], train_config: Mapping[str, Any]
-    ) -> AppWork:
+    ) -> ClientAppTraining:
         """Read the app's source files, and apply the scenario's `run_config` and `train_config`."""
-        sources = {name: path.read_bytes() for name, path in project.read_sources().items()}
+        sources = {name: path.read_bytes() for name, path in project.list_source_files().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedApp:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedApp:
         """Import the ClientApp and return an object that trains clients with it.
 
         Raise ScenarioError if the import fails.
         """
-        app = FlowerApp(self.locate_folder(), "", self.project.client, self.run_config)
+        app = FlowerApp(self.locate_folder(), "", self.project.client_app, self.run_config)
         return _LoadedApp(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
@@ -88,17 +88,24 @@ class _LoadedApp:
     """An imported Flower ClientApp that trains one client at a time for fedsim."""
 
     def __init__(
-        self, host: AppHost, plan: AppWork, model: VectorizedModule, num_clients: int, work: LocalWork
+        self,
+        host: AppHost,
+        plan: ClientAppTraining,
+        model: VectorizedModule,
+        num_clients: int,
+        work: LocalTrainingConfig,
     ) -> None:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
-        self._location = str(plan.project.module or plan.project.folder)
+        self._location = str(plan.project.client_app_file or plan.project.folder)
         self._legacy = legacy_client.is_legacy(host.app)
         rate = find_learning_rate_option(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
+    def train(
+        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
+    ) -> CustomResult:
         """Train one client by sending a training message to the ClientApp, and return the client's update."""
-        config: dict[str, Any] = {"lr": self._work.rate(round) if self._lr is None else self._lr}
+        config: dict[str, Any] = {"lr": self._work.get_lr(round) if self._lr is None else self._lr}
         config |= {**self._plan.train_config, "server-round": round}
         self._model.load(start)
         arrays = ArrayRecord()
@@ -118,12 +125,12 @@ class _LoadedApp:
                     message, self._create_context(client, state), (client + 1, round)
                 )
         finally:
-            put_back(generator_states)
+            restore_generator_states(generator_states)
         if new_context is None:
             raise PluginError(self._summarize_traceback(str(reply.error.reason)))
         reply_content = reply.content
         if self._legacy:
-            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._location)
+            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], NUM_EXAMPLES_KEY, self._location)
         return self._read_reply(reply_content, [*arrays], start, _serialize_state(new_context.state))
 
     def _create_context(self, client: int, state: bytes | None) -> Context:
@@ -157,9 +164,11 @@ class _LoadedApp:
         metrics = {
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
         }
-        examples = metrics.pop(EXAMPLES, None)
+        examples = metrics.pop(NUM_EXAMPLES_KEY, None)
         if not isinstance(examples, int | float) or not examples >= 0:
-            raise PluginError(f"{self._location}: the reply's metrics must include {EXAMPLES!r} >= 0, got {examples}")
+            raise PluginError(
+                f"{self._location}: the reply's metrics must include {NUM_EXAMPLES_KEY!r} >= 0, got {examples}"
+            )
         arrays = {name: array.numpy() for name, array in array_records[0].items()}
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
         if set(arrays) == {str(index) for index in range(len(arrays))} and set(arrays) != set(names):

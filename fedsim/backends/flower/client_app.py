@@ -24,11 +24,11 @@ from fedsim.core.config.inputs import HashedInput
 from fedsim.core.sums import DELTA
 from fedsim.system.remote_folder import CheckpointURL, call_node_method
 
-NODE = "node"
-TIMING = "timing"
-WHERE = "where"
-NOWHERE = -1
-QUERIES = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors", "evaluate_clients")
+NODE_RECORD = "node"
+TIMING_RECORD = "timing"
+PARTITION_QUERY = "where"
+NO_PARTITION = -1
+QUERY_METHODS = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors", "evaluate_clients")
 """The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
 
 
@@ -42,39 +42,41 @@ class NodeApp(ClientApp):
     """
 
     def __init__(
-        self, host: Callable[[Context], Host], read: Callable[[Context], Sequence[HashedInput]] = lambda context: ()
+        self,
+        get_host: Callable[[Context], Host],
+        get_input_files: Callable[[Context], Sequence[HashedInput]] = lambda context: (),
     ) -> None:
         super().__init__()
-        self.host = host
-        self.read = read
+        self.get_host = get_host
+        self.get_input_files = get_input_files
 
     def __call__(self, message: Message, context: Context) -> Message:
         """Handle one message: a query for this SuperNode's partition, a call of a node's method, or a training task."""
         content = message.content
-        if records.RECORD in content:
-            action, _, _ = records.unpack(content)
-            if action == WHERE:
+        if records.ACTION_RECORD in content:
+            action, _, _ = records.decode_action(content)
+            if action == PARTITION_QUERY:
                 config = context.node_config
-                files = [[list(file.key), file.role, file.path, file.sha256] for file in self.read(context)]
+                files = [[list(file.key), file.role, file.path, file.sha256] for file in self.get_input_files(context)]
                 description = {
                     "files": files,
-                    "part": config.get("partition-id", NOWHERE),
+                    "part": config.get("partition-id", NO_PARTITION),
                     "parts": config.get("num-partitions", 0),
                 }
-                return Message(records.pack(WHERE, description), reply_to=message)
+                return Message(records.encode_action(PARTITION_QUERY, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
-        index = int(str(content.config_records.pop(NODE)["index"]))
-        host = self.host(context)
+        index = int(str(content.config_records.pop(NODE_RECORD)["index"]))
+        host = self.get_host(context)
         node = host.nodes[index]
         _load_state(node, host, context)
-        if records.RECORD in content:
-            reply = _call_node_method(node, action, records.unpack_values(content))
+        if records.ACTION_RECORD in content:
+            reply = _call_node_method(node, action, records.decode_call_values(content))
         else:
             began = perf_counter()
             reply = host.handle(index, content)
-            reply[TIMING] = ConfigRecord({"seconds": perf_counter() - began})
+            reply[TIMING_RECORD] = ConfigRecord({"seconds": perf_counter() - began})
         for part, key in _list_persistent_parts(node):
-            context.state[key] = arrays.record(**part.snapshot())
+            context.state[key] = arrays.build_array_record(**part.snapshot())
         return Message(reply, reply_to=message)
 
 
@@ -102,15 +104,15 @@ def _build_state_key(node: int, name: str) -> str:
 
 def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     """Call the node method that the server requested (`save`, `restore` or a query), and encode its result."""
-    assert action in ("save", "restore", *QUERIES), (
+    assert action in ("save", "restore", *QUERY_METHODS), (
         f"a node that runs under Flower does not support the action {action!r}"
     )
-    if action not in QUERIES and values[0] is not None:
+    if action not in QUERY_METHODS and values[0] is not None:
         values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
-    return records.pack_values(action, [call_node_method(node, action, values)])
+    return records.encode_call_values(action, [call_node_method(node, action, values)])
 
 
-class StoredHost:
+class CachedHostFactory:
     """Builds the `Host` that trains clients in Flower's simulation, once per process, from Ray's object store."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:

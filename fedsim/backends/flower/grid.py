@@ -18,16 +18,16 @@ from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.backends import records
-from fedsim.backends.flower.client_app import NODE, TIMING, WHERE
-from fedsim.backends.grid import HostLostError, NodeGrid, Notice
+from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
+from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
 from fedsim.core.config.inputs import HashedInput, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
-PAUSE_S, LOOK_S, PATIENCE_S = 0.02, 1.0, 10.0
+POLL_INTERVAL_S, CONNECTION_CHECK_S, WAIT_NOTICE_S = 0.02, 1.0, 10.0
 """Intervals in seconds for polling replies, for checking connections, and for logging that the run is waiting."""
-MEETING_S = 300.0
+CONNECT_TIMEOUT_S = 300.0
 """How long to wait for all nodes to be connected."""
-LOST = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
+LOST_NODE_CODES = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
 
 
 @dataclass
@@ -50,16 +50,16 @@ class FlowerGrid(NodeGrid):
     inputs : the server's input files. Nodes that load their own data must have identical files.
     """
 
-    attempts = 3
+    max_attempts = 3
 
     def __init__(
         self,
-        link: Grid,
+        flower_grid: Grid,
         num_nodes: int,
         *,
         stateful: bool,
-        check: Callable[[], None] = lambda: None,
-        notice: Notice | None = None,
+        check_alive: Callable[[], None] = lambda: None,
+        notice: NoticeCallback | None = None,
         training: str = "",
         inputs: Sequence[HashedInput] = (),
     ) -> None:
@@ -67,10 +67,10 @@ class FlowerGrid(NodeGrid):
         super().__init__(num_nodes, notice)
         # The base class overwrites the task identity, which Flower's grid needs.
         TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = identity
-        self.link = link
+        self.flower_grid = flower_grid
         self.stateful = stateful
         self.training = training
-        self.check = check
+        self.check_alive = check_alive
         self.inputs = inputs
         self._in_flight: dict[str, _Request] = {}
         self._waiting: deque[_Request] = deque()
@@ -88,31 +88,35 @@ class FlowerGrid(NodeGrid):
         began = last_notice = time.monotonic()
         questions: dict[str, int] = {}
         while len(self._flower_ids) < self._num_partitions:
-            self.check()
-            new = [n for n in sorted(self.link.get_node_ids()) if n not in self._seen]
+            self.check_alive()
+            new = [n for n in sorted(self.flower_grid.get_node_ids()) if n not in self._seen]
             self._seen.update(new)
             for flower_id in new:
-                question = Message(records.pack(WHERE, {}), dst_node_id=flower_id, message_type=MessageType.QUERY)
-                for message_id in self.link.push_messages([question]):
+                question = Message(
+                    records.encode_action(PARTITION_QUERY, {}), dst_node_id=flower_id, message_type=MessageType.QUERY
+                )
+                for message_id in self.flower_grid.push_messages([question]):
                     questions[message_id] = flower_id
-            for reply in self.link.pull_messages(list(questions)) if questions else ():
+            for reply in self.flower_grid.pull_messages(list(questions)) if questions else ():
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
-                    fields = records.unpack(reply.content)[1]
+                    fields = records.decode_action(reply.content)[1]
                     self._register(flower_id, int(fields["part"]), int(fields["parts"]))
                     self._check_inputs(int(fields["part"]), fields.get("files", ()))
-                elif reply.error.code not in LOST:
+                elif reply.error.code not in LOST_NODE_CODES:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
             missing = ", ".join(str(part) for part in range(self._num_partitions) if part not in self._flower_ids)
-            if missing and now - began > MEETING_S:
-                raise ClusterLostError(f"no SuperNode with partition-id {missing} connected within {MEETING_S:.0f} s")
-            if missing and now - last_notice > PATIENCE_S:
+            if missing and now - began > CONNECT_TIMEOUT_S:
+                raise ClusterLostError(
+                    f"no SuperNode with partition-id {missing} connected within {CONNECT_TIMEOUT_S:.0f} s"
+                )
+            if missing and now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 text = f"waiting for SuperNodes with partition-id {missing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting")
             if missing:
-                time.sleep(PAUSE_S)
+                time.sleep(POLL_INTERVAL_S)
 
     def _register(self, flower_id: int, part: int, parts: int) -> None:
         if part < 0:
@@ -133,11 +137,11 @@ class FlowerGrid(NodeGrid):
             advice = "on that machine; give it the same files as the server"
             raise InputsChangedError("\n".join(f"{where}: {line} {advice}" for line in lines))
 
-    def submit(self, batch: dict[str, Message]) -> None:
+    def submit_messages(self, batch: dict[str, Message]) -> None:
         """Queue a batch of messages, and send those whose SuperNodes are idle."""
         for key, message in batch.items():
             kind = message.metadata.message_type
-            self._waiting.append(_Request(key, self.node_of(message), message.content, kind))
+            self._waiting.append(_Request(key, self.get_destination_node(message), message.content, kind))
         self._send()
 
     def _send(self) -> None:
@@ -154,19 +158,19 @@ class FlowerGrid(NodeGrid):
                 self._waiting.append(request)
                 continue
             busy.add(part)
-            request.content[NODE] = ConfigRecord({"index": request.node})
+            request.content[NODE_RECORD] = ConfigRecord({"index": request.node})
             messages.append(Message(request.content, dst_node_id=self._flower_ids[part], message_type=request.kind))
             sent.append(request)
         if messages:
-            self._in_flight.update(zip(self.link.push_messages(messages), sent, strict=True))
+            self._in_flight.update(zip(self.flower_grid.push_messages(messages), sent, strict=True))
 
-    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+    def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Wait for the replies and return them by message id. The task of a lost stateless node is sent again."""
         requested, contents = set(message_ids), self._collect()
         self.host_seconds = {}
         for node, content in contents.values():
-            if TIMING in content:
-                self.host_seconds[f"node-{node}"] = float(str(content.config_records.pop(TIMING)["seconds"]))
+            if TIMING_RECORD in content:
+                self.host_seconds[f"node-{node}"] = float(str(content.config_records.pop(TIMING_RECORD)["seconds"]))
         return {key: content for key, (_, content) in contents.items() if key in requested}
 
     def _collect(self) -> dict[str, tuple[int, RecordDict]]:
@@ -174,31 +178,31 @@ class FlowerGrid(NodeGrid):
         replies: dict[str, tuple[int, RecordDict]] = {}
         began = last_check = last_notice = time.monotonic()
         while self._in_flight or self._waiting:
-            self.check()
+            self.check_alive()
             self._send()
-            for reply in self.link.pull_messages(list(self._in_flight)):
+            for reply in self.flower_grid.pull_messages(list(self._in_flight)):
                 request = self._in_flight.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
                     replies[request.key] = request.node, reply.content
-                elif reply.error.code in LOST:
+                elif reply.error.code in LOST_NODE_CODES:
                     self._handle_loss(request, reply.error.reason)
                 else:
                     raise ClusterLostError(f"node {request.node} failed: {reply.error.reason}")
             now = time.monotonic()
-            if now - last_check > LOOK_S:
+            if now - last_check > CONNECTION_CHECK_S:
                 last_check = now
                 self._check_connections()
-            if now - last_notice > PATIENCE_S:
+            if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 nodes = ", ".join(str(node) for node in sorted({request.node for request in self._in_flight.values()}))
                 self.notice(f"waiting for node {nodes} for {now - began:.0f} s", kind="waiting")
             if self._in_flight:
-                time.sleep(PAUSE_S)
+                time.sleep(POLL_INTERVAL_S)
         return dict(sorted(replies.items(), key=lambda item: item[1][0]))
 
     def _check_connections(self) -> None:
         """Check that every node with a pending reply is still connected."""
-        connected = set(self.link.get_node_ids())
+        connected = set(self.flower_grid.get_node_ids())
         for message_id, request in list(self._in_flight.items()):  # iterate over a copy, because entries are removed
             if self._flower_ids.get(self._get_partition_id(request.node)) not in connected:
                 del self._in_flight[message_id]
@@ -207,20 +211,20 @@ class FlowerGrid(NodeGrid):
     def _handle_loss(self, request: _Request, reason: str | None) -> None:
         """Send a lost node's task to a replacement SuperNode, or raise HostLostError if the node held client state."""
         part = self._get_partition_id(request.node)
-        self.emptied = True
+        self.has_lost_state = True
         self._flower_ids.pop(part, None)
         text = f"node {request.node} was lost: {reason}"
         if self.stateful:
             raise HostLostError(f"{text}; its clients' stored updates were lost with it")
-        if request.attempts >= self.attempts:
+        if request.attempts >= self.max_attempts:
             raise ClusterLostError(f"{text}; this happened {request.attempts} times, so check the SuperNode's log")
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")
         request.attempts += 1
         self._wait_for_nodes()
-        self.emptied = False  # the node had no state to lose
+        self.has_lost_state = False  # the node had no state to lose
         self._waiting.append(request)
 
-    def replace_lost(self) -> None:
+    def replace_lost_hosts(self) -> None:
         """Wait for replacements for the lost nodes, and let the other nodes finish their tasks."""
         self._waiting.clear()
         lost = [
@@ -235,15 +239,15 @@ class FlowerGrid(NodeGrid):
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method (`save`, `restore` or a query) on each node in `arguments`, and return the results by node."""
-        self.check_not_emptied(method)
+        self.check_state_intact(method)
         self._collect()
         for node, node_arguments in arguments.items():
             if method in ("save", "restore") and node_arguments[0] is not None:
                 node_arguments = (str(node_arguments[0]), *node_arguments[1:])
-            content = records.pack_values(method, node_arguments)
+            content = records.encode_call_values(method, node_arguments)
             self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
-        answers = {node: records.unpack_values(content)[0] for node, content in self._collect().values()}
-        self.emptied = False
+        answers = {node: records.decode_call_values(content)[0] for node, content in self._collect().values()}
+        self.has_lost_state = False
         return answers
 
     def describe(self) -> dict[str, Any]:

@@ -27,20 +27,20 @@ from pkgutil import resolve_name
 from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
-from fedsim.system.garbage_collection import collect_seldom, long_lived_allocations
-from fedsim.variables import ONE_THREAD
+from fedsim.system.garbage_collection import long_lived_allocations, raise_gc_threshold
+from fedsim.variables import SINGLE_THREAD_VARIABLES
 
 REQUEST = struct.Struct("=128sq")
 """A request to the fork server: a function to run in a new worker, or an empty name and the pid of a worker to stop."""
 RESPONSE = struct.Struct("=q")
 """The fork server's response: the pid of the new worker, or the exit code of the stopped worker."""
-ENDING_S = 2.0
+EXIT_TIMEOUT_S = 2.0
 """A worker that is being ended has this long to exit by itself before it is killed."""
-LOADED = "fedsim.backends.processes.worker"
+WORKER_MODULE = "fedsim.backends.processes.worker"
 """The module that every fork server imports in advance."""
-GOSSIP = "fedsim.backends.gossip_host"
+GOSSIP_MODULE = "fedsim.backends.gossip_host"
 """The module that gossip hosts need in addition."""
-HOST = f"{LOADED}:serve"
+HOST_MAIN_FUNCTION = f"{WORKER_MODULE}:serve"
 """The main function of a host."""
 
 
@@ -56,11 +56,11 @@ class ForkServer:
     def __init__(self, *preload: str, detached: bool = True) -> None:
         driver_end, child_end = socket.socketpair()
         self._process = subprocess.Popen(
-            _build_command(f"_serve({child_end.fileno()}, {[LOADED, *preload]!r})"),
+            _build_command(f"_serve({child_end.fileno()}, {[WORKER_MODULE, *preload]!r})"),
             stdin=subprocess.DEVNULL,
             pass_fds=[child_end.fileno()],
             start_new_session=detached,
-            env=os.environ | ONE_THREAD,  # a thread in the server would be missing in its workers
+            env=os.environ | SINGLE_THREAD_VARIABLES,  # a thread in the server would be missing in its workers
         )
         child_end.close()  # otherwise the socket would stay open after the server has ended
         self._socket = driver_end
@@ -78,11 +78,11 @@ class ForkServer:
         return self._process.pid
 
     @property
-    def alive(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether the fork server's process is still running."""
         return self._process.poll() is None
 
-    def fork(self, target: str = HOST) -> tuple[int, Connection, int]:
+    def fork(self, target: str = HOST_MAIN_FUNCTION) -> tuple[int, Connection, int]:
         """Start a worker that calls `target(connection, heartbeat)`, where `target` is `module:function`.
 
         Returns
@@ -139,7 +139,7 @@ def _build_command(call: str) -> list[str]:
 
 def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
     """Run the fork server's main loop: start and stop workers on request, until the control socket is closed."""
-    collect_seldom()
+    raise_gc_threshold()
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
     with long_lived_allocations():
@@ -176,7 +176,7 @@ def _run_worker(target: str, files: Sequence[int]) -> NoReturn:
     """Run a worker's main function, and exit with the code that it returns."""
     code = 1
     try:
-        collect_seldom()
+        raise_gc_threshold()
         for file in files:
             os.set_inheritable(file, False)
         connection = Connection(files[0])
@@ -194,7 +194,7 @@ def _run_worker(target: str, files: Sequence[int]) -> NoReturn:
 
 def _stop_worker(pid: int) -> int:
     """Wait briefly for a worker process to exit, then kill it. Return its exit code, or minus the signal number."""
-    deadline = time.monotonic() + ENDING_S
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
     try:
         while True:
             exited, status = os.waitpid(pid, os.WNOHANG)

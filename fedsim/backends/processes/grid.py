@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.grid import CollectedReplies, SentWork, Work
-from fedsim.backends.host import HostPlan
-from fedsim.backends.hosted_grid import HostedGrid, NodeJob
+from fedsim.backends.grid import CollectedReplies, RoundWork, SentWork
+from fedsim.backends.host import HostSettings
+from fedsim.backends.hosted_grid import HostedGrid, HostJob
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.hosts import ProcessHosts
-from fedsim.backends.processes.work_stealing import Cost, balance_load, merge_replies
+from fedsim.backends.processes.work_stealing import ClientCostFunction, balance_load, merge_replies
 from fedsim.backends.processes.worker import Worker
 
 
@@ -25,34 +25,34 @@ class ProcessGrid(HostedGrid):
     """
 
     kind = "processes"
-    near: ClassVar[bool] = True
+    has_local_nodes: ClassVar[bool] = True
     worker_type: ClassVar[type[Worker]] = Worker
     hosts: ProcessHosts
 
     def __init__(
         self,
-        plan: HostPlan,
+        plan: HostSettings,
         data: Any,
         costs: Mapping[int, float],
         hosts: int,
         fork_server: ForkServer,
         *,
-        cost: Cost | None = None,
+        cost: ClientCostFunction | None = None,
         **options: Any,
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._cost = cost
-        self.hosts = ProcessHosts(self.worker_type, plan, data, self.held_by, fork_server, self.notice)
+        self.hosts = ProcessHosts(self.worker_type, plan, data, self.required_nodes_by_host, fork_server, self.notice)
 
-    def send_work(self, work: Work) -> SentWork:
+    def send_work(self, work: RoundWork) -> SentWork:
         """Send a round's training tasks to the worker processes, without wrapping them in Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_work(work)
-        host_of = self.assign_work(work.items())
+        host_of = self.choose_hosts(work.items())
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
         else:
-            pieces = balance_load(work, host_of, len(self.nodes_of), self._cost)
+            pieces = balance_load(work, host_of, len(self.nodes_by_host), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
         self.dispatch_to_hosts(next((task.round for task in work.values()), 0), sent)
         return SentWork([*sent], work)
@@ -61,16 +61,16 @@ class ProcessGrid(HostedGrid):
         """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)
-        replies: Any = self.gather(sent.ids).values()  # Tasks are answered with `Reply` objects.
+        replies: Any = self.gather_replies(sent.ids).values()  # Tasks are answered with `Reply` objects.
         return CollectedReplies(merge_replies(replies), self.host_seconds)
 
-    def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
+    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
         """Build one job for each worker process, with its tasks or messages in node order."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
-            yield NodeJob(host, round, keys, [contents[key] for key in keys])
+            yield HostJob(host, round, keys, [contents[key] for key in keys])
 
-    def send_all(self, jobs: Sequence[NodeJob]) -> None:
+    def send_jobs(self, jobs: Sequence[HostJob]) -> None:
         """Send a round's jobs.
 
         They are serialized together, so that the model is written to shared memory only once.
@@ -80,14 +80,14 @@ class ProcessGrid(HostedGrid):
         ):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
-    def send(self, job: NodeJob) -> Any:
+    def send_job(self, job: HostJob) -> Any:
         """Send one job to its worker process again after a failure, and return a reference to wait on."""
         return self.hosts.call(job.host, "handle_all", *self._build_arguments(job))
 
-    def _build_arguments(self, job: NodeJob) -> tuple[Any, ...]:
+    def _build_arguments(self, job: HostJob) -> tuple[Any, ...]:
         return [(node, _decode_if_task(request)) for node, request in job.calls], self.published
 
-    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
         return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_task(call[1]), client)
 

@@ -16,19 +16,19 @@ from typing import Any
 import cloudpickle
 
 from fedsim.backends import hosted_grid
-from fedsim.backends.grid import Notice
-from fedsim.backends.heartbeat import PATIENCE_S, SilenceTimer
-from fedsim.backends.host import HostPlan
-from fedsim.backends.hosted_grid import LostError, host_name, suggest_memory_savings
+from fedsim.backends.grid import NoticeCallback
+from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
+from fedsim.backends.host import HostSettings
+from fedsim.backends.hosted_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.backends.processes.transport import PackedValue, Packer
+from fedsim.backends.processes.transport import PackedValue, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_sources
 from fedsim.system.portable import count_oom_kills
 from fedsim.system.signals import get_stop_signals
 
-START_S = 300.0
+START_TIMEOUT_S = 300.0
 """How long a starting host may send no heartbeat. Loading libraries blocks the heartbeat thread, and can take minutes
 on a busy machine or a network file system."""
 
@@ -41,13 +41,13 @@ class HostProcess:
     calls.
     """
 
-    process: int
+    pid: int
     connection: Connection
-    pulse: int
+    heartbeat_fd: int
     answers: dict[int, tuple[bool, Any]] = field(default_factory=dict)
-    taken: set[int] = field(default_factory=set)
-    ready: bool = False
-    silence: SilenceTimer = field(default_factory=SilenceTimer)
+    consumed_calls: set[int] = field(default_factory=set)
+    has_started: bool = False
+    heartbeat_timer: HeartbeatTimer = field(default_factory=HeartbeatTimer)
 
     def receive_answer(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the result of a call and store it.
@@ -65,18 +65,18 @@ class HostProcess:
         heartbeat = False
         with suppress(BlockingIOError):
             # Drain the pipe. b"" means that the host has ended, which its connection reports.
-            while os.read(self.pulse, 4096):
+            while os.read(self.heartbeat_fd, 4096):
                 heartbeat = True
-        return self.silence.record_check(heartbeat=heartbeat)
+        return self.heartbeat_timer.record_check(heartbeat=heartbeat)
 
     def close(self) -> None:
         """Close the connection and kill the process. It is safe to call this twice."""
         if self.connection.closed:
             return
         self.connection.close()
-        os.close(self.pulse)
+        os.close(self.heartbeat_fd)
         with suppress(ProcessLookupError):
-            os.kill(self.process, signal.SIGKILL)  # A frozen process would never handle SIGTERM.
+            os.kill(self.pid, signal.SIGKILL)  # A frozen process would never handle SIGTERM.
 
 
 class ProcessHosts:
@@ -95,33 +95,33 @@ class ProcessHosts:
     def __init__(
         self,
         worker: type[Any],
-        plan: HostPlan,
+        plan: HostSettings,
         data: Any,
         nodes_of: Sequence[Sequence[int]],
         fork_server: ForkServer,
-        notice: Notice,
+        notice: NoticeCallback,
     ) -> None:
         self.plan, self.nodes_of, self.notice = plan, nodes_of, notice
         self.limit_s: float | None = None
-        self.packer, self.reader = Packer(), SharedMemoryReader()
+        self.packer, self.reader = SharedMemoryPacker(), SharedMemoryReader()
         self._fork_server = fork_server
         self._own_fork_server: ForkServer | None = None
         self._call_numbers = count(1)
         # This counts the whole machine, so only a later increase can concern our hosts.
         self._oom_kills = count_oom_kills()
         # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
-        self._start_packer = Packer()
+        self._start_packer = SharedMemoryPacker()
         # cloudpickle can serialize classes that are defined in the user's script.
         (self._start,) = self._start_packer.write([(worker, plan, attach_sources(data))], cloudpickle.dumps)
         # Fork all hosts before waiting for any, so that they start in parallel.
-        self.places = [self._fork(host) for host in range(len(nodes_of))]
+        self.processes = [self._fork(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
             self.training = self._await_ready(host)
 
     def name(self, host: int) -> str:
         """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
-        return host_name(host, self.nodes_of[host])
+        return format_host_name(host, self.nodes_of[host])
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
         """Start a method call in a worker process, and return the call's number to pass to `wait`."""
@@ -129,10 +129,10 @@ class ProcessHosts:
 
     def send(self, host: int, method: str, packed: PackedValue) -> int:
         """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
-        number, handle = next(self._call_numbers), self.places[host]
+        number, handle = next(self._call_numbers), self.processes[host]
         with get_stop_signals().deferring(), suppress(OSError):  # A host that has ended is detected in `wait`.
-            while handle.taken:
-                del handle.answers[handle.taken.pop()]
+            while handle.consumed_calls:
+                del handle.answers[handle.consumed_calls.pop()]
             handle.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
@@ -144,7 +144,7 @@ class ProcessHosts:
         return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
 
     def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
-        handle = self.places[host]
+        handle = self.processes[host]
         began = last_notice = time.monotonic()
         while reference not in handle.answers:
             try:
@@ -152,7 +152,7 @@ class ProcessHosts:
             except (EOFError, OSError) as error:
                 raise self._diagnose_loss(host) from error
             now = time.monotonic()
-            if now - last_notice > PATIENCE_S:
+            if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting", host=f"host-{host}")
@@ -161,10 +161,10 @@ class ProcessHosts:
                 break
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            hung_s = hosted_grid.HUNG_S if handle.ready else START_S
+            hung_s = hosted_grid.HEARTBEAT_TIMEOUT_S if handle.has_started else START_TIMEOUT_S
             if handle.seconds_since_heartbeat() > hung_s:
                 raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hung_s:g} s")
-        handle.taken.add(reference)
+        handle.consumed_calls.add(reference)
         return handle.answers[reference]
 
     def _unpack_answer(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
@@ -187,21 +187,21 @@ class ProcessHosts:
         # Defer signals, so that the new process is recorded and can be stopped later.
         with get_stop_signals().deferring():
             self._stop_host(host)
-            self.places[host] = self._fork(host)
+            self.processes[host] = self._fork(host)
         self._await_ready(host)
 
     def close(self) -> None:
         """Stop all worker processes and release their shared memory."""
-        for host in range(len(self.places)):
+        for host in range(len(self.processes)):
             self._stop_host(host)
-        self.places = []
+        self.processes = []
         self.packer.close()
         self._start_packer.close()
         if self._own_fork_server is not None:  # A fork server that was passed in is closed by its creator.
             self._own_fork_server.close()
 
     def _fork(self, host: int) -> HostProcess:
-        if not self._fork_server.alive:  # The fork server was killed, and its hosts with it.
+        if not self._fork_server.is_alive:  # The fork server was killed, and its hosts with it.
             self._fork_server = self._own_fork_server = ForkServer()
         handle = HostProcess(*self._fork_server.fork())
         packed = self.packer.pack_without_writing(
@@ -230,19 +230,19 @@ class ProcessHosts:
         except LostError as lost:
             kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             raise kind(f"{self.name(host)} cannot start: {lost}") from lost
-        self.places[host].ready = True
-        self.places[host].silence.record_check(heartbeat=True)
+        self.processes[host].has_started = True
+        self.processes[host].heartbeat_timer.record_check(heartbeat=True)
         return str(description)
 
     def _stop_host(self, host: int) -> None:
-        handle = self.places[host]
-        self.reader.unmap_segment(handle.process)
+        handle = self.processes[host]
+        self.reader.unmap_segment(handle.pid)
         handle.close()
-        self._fork_server.stop_worker(handle.process)  # The fork server must reap the process, or it stays a zombie.
+        self._fork_server.stop_worker(handle.pid)  # The fork server must reap the process, or it stays a zombie.
 
     def _diagnose_loss(self, host: int) -> LostError:
         """Return the error for a dead worker process, with the cause: out of memory, a signal or an exit code."""
-        code = self._fork_server.stop_worker(self.places[host].process)
+        code = self._fork_server.stop_worker(self.processes[host].pid)
         kills = count_oom_kills()
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._oom_kills and code == -signal.SIGKILL:

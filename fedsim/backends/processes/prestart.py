@@ -9,12 +9,12 @@ from contextlib import AbstractContextManager, nullcontext
 
 from fedsim.backends.processes import fork_server
 from fedsim.core import PeerRule
-from fedsim.scenario import Processes, Scenario
+from fedsim.scenario import MultiprocessEngine, Scenario
 
 
 def prestart_fork_server(scenario: Scenario) -> AbstractContextManager[fork_server.ForkServer | None]:
     """Start the fork server that creates worker processes, without waiting for it, if the engine is `processes`."""
-    if not isinstance(scenario.engine, Processes):  # `auto` chooses its engine later, once the data is loaded.
+    if not isinstance(scenario.engine, MultiprocessEngine):  # `auto` chooses its engine later, once the data is loaded.
         return nullcontext()
-    preload = [fork_server.GOSSIP] if isinstance(scenario.strategy, PeerRule) else []
+    preload = [fork_server.GOSSIP_MODULE] if isinstance(scenario.strategy, PeerRule) else []
     return fork_server.ForkServer(*preload)

@@ -21,7 +21,7 @@ INLINE_BYTES = 16_384
 """Arrays up to this size are sent with the pickle."""
 
 Bytes = npt.NDArray[np.uint8]
-Place = tuple[int, int]
+BufferKey = tuple[int, int]
 """The address and byte size of an array in this process, which identify it."""
 
 
@@ -43,10 +43,10 @@ class PackedValue:
         return pickle.loads(self.body, buffers=[bytes(buffer) for buffer in buffers] if copy else buffers)
 
 
-class Packer:
+class SharedMemoryPacker:
     """Pickles values for another process, and writes their large arrays to one segment of shared memory.
 
-    >>> packer, reader = Packer(), SharedMemoryReader()
+    >>> packer, reader = SharedMemoryPacker(), SharedMemoryReader()
     >>> same = np.arange(10_000.0)
     >>> first, second = packer.write([("a", same), ("b", same)])
     >>> first.arrays == second.arrays
@@ -60,7 +60,7 @@ class Packer:
 
     def __init__(self) -> None:
         self._shared = SharedMemory() if has_shared_memory() else None
-        self._shared_refs: dict[Place, SharedArrayRef] = {}
+        self._shared_refs: dict[BufferKey, SharedArrayRef] = {}
         self._live_arrays: list[Bytes] = []
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PackedValue]:
@@ -100,5 +100,5 @@ def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes
     return body, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
 
 
-def _locate_array(array: Bytes) -> Place:
+def _locate_array(array: Bytes) -> BufferKey:
     return array.__array_interface__["data"][0], array.nbytes

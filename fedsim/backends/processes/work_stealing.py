@@ -17,20 +17,22 @@ import numpy.typing as npt
 
 from fedsim.core import Reply, Task
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import add, join
+from fedsim.core.sums import add_statistics, join_partial_replies
 
-Cost = Callable[[Ids], npt.NDArray[np.int64]]
+ClientCostFunction = Callable[[Ids], npt.NDArray[np.int64]]
 """Returns the number of examples that each of the given clients processes in a round."""
-Piece = tuple[int, int, Task]
+AssignedTask = tuple[int, int, Task]
 """A host, a node, and the part of the node's task that this host runs."""
 
 REPLY_COST = 16
 """Sending one more reply takes about as long as training on this many examples. Both grow with the model's size."""
-MAX_STOLEN = 4
+MAX_STOLEN_CLIENTS = 4
 """The most clients that a host takes over in a round. Each needs a float64 reply of the model's size."""
 
 
-def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: Cost) -> list[Piece]:
+def balance_load(
+    tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: ClientCostFunction
+) -> list[AssignedTask]:
     """Move clients from the busiest worker process (host) to the least busy one as long as this shortens the round.
 
     Return (host, node, task) triples in node order, and within a node in the order of its clients.
@@ -44,9 +46,9 @@ def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: i
     helpers: dict[int, list[int]] = {node: [] for node in tasks}
     load = [sum(sum(client_costs[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
     splittable = [
-        node for node, task in tasks.items() if task.everyone is None
+        node for node, task in tasks.items() if task.all_clients is None
     ]  # A sum over all memories cannot be split.
-    quota = [MAX_STOLEN] * hosts
+    quota = [MAX_STOLEN_CLIENTS] * hosts
     while any(quota):
         busy = max(range(hosts), key=load.__getitem__)
         idle = min((host for host in range(hosts) if quota[host]), key=load.__getitem__)
@@ -76,8 +78,10 @@ def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: i
 
 def _select_task_clients(task: Task, positions: Ids) -> Task:
     """Return a copy of a training task that has only the clients at the given positions."""
-    sums = {name: request.at(positions) for name, request in task.sums.items()}
-    return replace(task, clients=task.clients[positions], sums=sums, order=task.order.at(positions))
+    sums = {name: request.select_clients(positions) for name, request in task.sums.items()}
+    return replace(
+        task, clients=task.clients[positions], sums=sums, instructions=task.instructions.select_clients(positions)
+    )
 
 
 def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
@@ -91,10 +95,10 @@ def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
             combined = replace(
                 combined,
                 clients=np.concatenate([combined.clients, piece.clients]),
-                sums={name: join(total, piece.sums[name]) for name, total in combined.sums.items()},
-                statistics=add(combined.statistics, piece.statistics),
+                sums={name: join_partial_replies(total, piece.sums[name]) for name, total in combined.sums.items()},
+                statistics=add_statistics(combined.statistics, piece.statistics),
                 failures=combined.failures + piece.failures,
-                seconds=add(combined.seconds, piece.seconds),
+                seconds=add_statistics(combined.seconds, piece.seconds),
             )
         merged.append(combined)
     return merged

@@ -20,30 +20,30 @@ from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedsim.backends.heartbeat import HEARTBEAT_S
-from fedsim.backends.host import Host, HostPlan
+from fedsim.backends.host import Host, HostSettings
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.processes.transport import PackedValue, Packer
+from fedsim.backends.processes.transport import PackedValue, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
 from fedsim.core import ClientData, FedsimError
 from fedsim.core.errors import HostLostError
 
 if TYPE_CHECKING:
-    from fedsim.backends.gossip_host import PeerHost
+    from fedsim.backends.gossip_host import GossipHost
 
 PR_SET_PDEATHSIG = 1
-KEPT_PHASES = 2
+RETAINED_GOSSIP_PHASES = 2
 """The number of gossip phases whose models stay in shared memory. Other hosts may still read the previous phase."""
 
 
 class Worker:
     """The object in a worker process whose public methods the main process calls by name."""
 
-    host_type: ClassVar[Callable[..., Host | PeerHost]] = staticmethod(create_host)
+    host_type: ClassVar[Callable[..., Host | GossipHost]] = staticmethod(create_host)
 
-    def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
+    def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         self.host = self.host_type(plan, data, nodes)
-        self._published: deque[Packer] = deque()
+        self._published: deque[SharedMemoryPacker] = deque()
 
     def report_startup(self) -> str:
         """Confirm that the worker has started, by returning the description of its training method."""
@@ -68,8 +68,8 @@ class Worker:
         replies, seconds, publications = self.host.handle_all(calls, received)
         if not publications:
             return replies, seconds, []
-        self._published.append(Packer())
-        while len(self._published) > KEPT_PHASES:
+        self._published.append(SharedMemoryPacker())
+        while len(self._published) > RETAINED_GOSSIP_PHASES:
             self._published.popleft().close()
         return replies, seconds, list(self._published[-1].write([publications]))
 
@@ -88,7 +88,7 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
     _end_with_parent()
     # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
     threading.Thread(target=_send_heartbeats, args=(heartbeat_fd,), daemon=True).start()
-    packer, reader = Packer(), SharedMemoryReader()
+    packer, reader = SharedMemoryPacker(), SharedMemoryReader()
     worker: Any = None
     while True:
         try:

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 TIMEOUT_S = 5
 """Time limit for reading the autoscaler's status."""
-SILENT_S = 30.0
+STATUS_TIMEOUT_S = 30.0
 """An autoscaler updates its status every five seconds. After this long without an update, it counts as stopped."""
 IDLE_UPDATES = 2
 """The cluster has stopped growing after this many consecutive updates without a launch. One is not enough, because
 the autoscaler may have computed the first one before it saw the request."""
-UNMANAGED = re.compile(r"node_[0-9a-f]+")
+UNMANAGED_NODE_TYPE = re.compile(r"node_[0-9a-f]+")
 """The node type under which autoscaler version 1 lists a machine that was started manually."""
 
 
@@ -71,7 +71,7 @@ def read_autoscaler_status() -> AutoscalerStatus | None:
 
 def _read_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     report = status.get("autoscaler_report") or {}
-    if all(UNMANAGED.fullmatch(kind) for kind in report.get("active_nodes", ())):
+    if all(UNMANAGED_NODE_TYPE.fullmatch(kind) for kind in report.get("active_nodes", ())):
         return None
     return AutoscalerStatus(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
 
@@ -100,4 +100,4 @@ class ClusterGrowthMonitor:
         if current != self._last:
             self._last, self._updated = current, time.monotonic()
             self._idle_updates = 0 if current.launching else self._idle_updates + 1
-        return self._idle_updates >= IDLE_UPDATES or time.monotonic() - self._updated > SILENT_S
+        return self._idle_updates >= IDLE_UPDATES or time.monotonic() - self._updated > STATUS_TIMEOUT_S

@@ -7,16 +7,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.backends.heartbeat import PATIENCE_S
+from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.ray import autoscaler
 from fedsim.core import CapacityError, ClusterLostError
 
 if TYPE_CHECKING:
-    from fedsim.scenario import HostClass
+    from fedsim.scenario import HostGroup
 
-CONNECT_S = 14.0
+CONNECT_TIMEOUT_S = 14.0
 """Time limit for connecting to a cluster's control service (GCS) and getting its first answer."""
-WATCH_S = 5.0
+CHECK_INTERVAL_S = 5.0
 """Interval at which the driver checks the control service. After a minute without it, Ray would kill the driver."""
 POLL_S = 0.5
 """Interval at which the driver looks for new machines while it waits for them."""
@@ -33,9 +33,9 @@ def check_reachable(address: str) -> None:
 
     host, _, port = address.rpartition(":")
     advice = "`ray start --head` prints a cluster's address"
-    deadline = time.monotonic() + CONNECT_S
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
     try:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
         # Without this option, gRPC would send the request to an HTTP proxy named in the environment.
         with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
             channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=deadline - time.monotonic())
@@ -43,7 +43,7 @@ def check_reachable(address: str) -> None:
         raise ClusterLostError(f"no Ray cluster at {address}: nothing answers ({error}); {advice}") from error
     except grpc.RpcError as error:
         if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
-            text = f"no Ray cluster at {address}: the port is open, but nothing answered within {CONNECT_S:g} s"
+            text = f"no Ray cluster at {address}: the port is open, but nothing answered within {CONNECT_TIMEOUT_S:g} s"
             raise ClusterLostError(f"{text}; {advice}") from error
         if error.code() != grpc.StatusCode.UNAUTHENTICATED:  # Ray's own message explains a wrong token better
             text = f"no Ray cluster at {address}: another service uses this port ({error.code().name}); {advice}"
@@ -81,7 +81,7 @@ class ClusterLossDetector:
     def check(self, *, thoroughly: bool = False) -> None:
         """Raise ClusterLostError if the control service, or Ray on this machine, has stopped.
 
-        The control service is contacted at most every `WATCH_S` seconds, unless `thoroughly` is set.
+        The control service is contacted at most every `CHECK_INTERVAL_S` seconds, unless `thoroughly` is set.
         """
         import ray
 
@@ -89,7 +89,7 @@ class ClusterLossDetector:
         if ended:
             raise self._build_loss_error(f"its {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
-        if not thoroughly and now - self._checked < WATCH_S:
+        if not thoroughly and now - self._checked < CHECK_INTERVAL_S:
             return
         self._checked = now
         context = ray.get_runtime_context()
@@ -106,13 +106,13 @@ class ClusterLossDetector:
 
 
 def count_hosts(
-    asked: int | Literal["auto"],
+    requested: int | Literal["auto"],
     num_nodes: int,
     gpus_per_host: float,
     resources: Mapping[str, float],
     *,
-    classes: Sequence[HostClass] = (),
-    capacity_s: float,
+    classes: Sequence[HostGroup] = (),
+    capacity_timeout_s: float,
     notice: Callable[..., None] | None,
     grow: bool = True,
 ) -> int:
@@ -128,16 +128,16 @@ def count_hosts(
     ----------
     gpus_per_host, resources : what each host needs in addition to one CPU.
     classes : hosts of other nodes. Their resources are not available to these hosts.
-    capacity_s : the longest wait. After it, the hosts that fit are used.
+    capacity_timeout_s : the longest wait. After it, the hosts that fit are used.
     notice : called with a message every few seconds during the wait.
     grow : if false, return as soon as one host fits, also with an autoscaler.
 
     Raises
     ------
-    CapacityError : no host fits after `capacity_s` seconds.
+    CapacityError : no host fits after `capacity_timeout_s` seconds.
     """
-    if asked != "auto":
-        return min(asked, num_nodes)
+    if requested != "auto":
+        return min(requested, num_nodes)
     if num_nodes == 0:
         return 0
     if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
@@ -156,15 +156,15 @@ def count_hosts(
             finished = not grow or growth.has_finished()
             fits, shortage = _count_fitting_hosts(needed, others)
             now = time.monotonic()
-            timed_out = now - began >= capacity_s
+            timed_out = now - began >= capacity_timeout_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
                 return min(fits, num_nodes)
             if timed_out:
                 raise CapacityError(
                     f"the Ray cluster cannot run any host (worker process): {shortage}; add a machine, or wait longer "
-                    f"(engine.capacity_timeout_s is {capacity_s:g})"
+                    f"(engine.capacity_timeout_s is {capacity_timeout_s:g})"
                 )
-            if notice is not None and now - reported > PATIENCE_S:
+            if notice is not None and now - reported > WAIT_NOTICE_S:
                 reported = now
                 notice(f"waiting for machines to join: {fits} of {num_nodes} hosts fit; {shortage}", kind="waiting")
             time.sleep(POLL_S)

@@ -10,11 +10,11 @@ from flwr.app import RecordDict
 from ray.exceptions import ObjectLostError, RayTaskError
 
 from fedsim.backends import records
-from fedsim.backends.host import HostPlan
-from fedsim.backends.hosted_grid import HostedGrid, LostError, NodeJob
+from fedsim.backends.host import HostSettings
+from fedsim.backends.hosted_grid import HostedGrid, HostJob, LostError
 from fedsim.backends.ray import transport
 from fedsim.backends.ray.hosts import HostActor, RayHosts
-from fedsim.backends.ray.transport import Call, LargeRecord, PostedRecord, RayJob
+from fedsim.backends.ray.transport import LargeRecord, NodeCall, RayJob, SharedRecordRef
 from fedsim.backends.shared_memory import SharedMemory
 from fedsim.core.errors import ClusterLostError, HostLostError
 
@@ -23,8 +23,8 @@ class _HostActor(HostActor):
     """The Ray actor that trains clients. It receives and returns large arrays separately from the messages."""
 
     def handle_all(
-        self, calls: Sequence[Call], num_large: int, *attachments: Any
-    ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, PostedRecord]]]:
+        self, calls: Sequence[NodeCall], num_large: int, *attachments: Any
+    ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, SharedRecordRef]]]:
         """Run the tasks or Flower messages of one round in this Ray actor.
 
         `attachments` holds `num_large` large records, then the gossip models published in the previous phase. They are
@@ -33,18 +33,20 @@ class _HostActor(HostActor):
         Returns the replies, the seconds taken, a reference to this actor's published models (in a list, so that Ray
         does not send them to the main process), and the location of the replies' large records.
         """
-        requests = [transport.unpack(call, attachments, self.reader) for call in calls]
+        requests = [transport.unpack_call(call, attachments, self.reader) for call in calls]
         are_tasks = all(records.is_task(content) for _, content in requests)
         replies, seconds, publications = self.host.handle_all(requests, attachments[num_large:])
         # Flower's built-in strategies may keep a reply, so it must not lie in memory that is overwritten.
         shared_refs = (
-            transport.detach(replies, self.shared) if are_tasks and self.shares_memory else [{}] * len(replies)
+            transport.detach_large_records(replies, self.shared)
+            if are_tasks and self.shares_memory
+            else [{}] * len(replies)
         )
         return replies, seconds, [ray.put(publications)] if publications else [], shared_refs
 
-    def train_single_client(self, call: Call, client: int, *attachments: Any) -> None:
+    def train_single_client(self, call: NodeCall, client: int, *attachments: Any) -> None:
         """Train one client of a task on its own, to find out whether that client crashes the actor."""
-        self.host.train_single_client(*transport.unpack(call, attachments, self.reader), client)
+        self.host.train_single_client(*transport.unpack_call(call, attachments, self.reader), client)
 
 
 class RayGrid(HostedGrid):
@@ -56,7 +58,7 @@ class RayGrid(HostedGrid):
 
     def __init__(
         self,
-        plan: HostPlan,
+        plan: HostSettings,
         data: Any,
         costs: Mapping[int, float],
         hosts: int,
@@ -72,7 +74,7 @@ class RayGrid(HostedGrid):
             self.actor_type,
             plan,
             data,
-            self.held_by,
+            self.required_nodes_by_host,
             cpus=cpus_per_host,
             gpus=gpus_per_host,
             resources=self.resources,
@@ -80,20 +82,20 @@ class RayGrid(HostedGrid):
             notice=self.notice,
         )
 
-    def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[NodeJob]:
+    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[HostJob]:
         """Build one job for each Ray actor. Large arrays are sent separately, through shared memory on this machine."""
         large: dict[int, LargeRecord] = {}
-        jobs = [transport.pack(host, round, contents, large) for host, (round, contents) in shares.items()]
+        jobs = [transport.build_ray_job(host, round, contents, large) for host, (round, contents) in shares.items()]
         if large and self.hosts.local_hosts:
             transport.write_large_records(self._shared, large.values())
         return jobs
 
-    def send(self, job: NodeJob) -> Any:
+    def send_job(self, job: HostJob) -> Any:
         """Send a job to its Ray actor, and return the object reference of the result."""
         large = self._build_arguments(job)
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
-    def _collect(self, job: NodeJob) -> Any:
+    def _collect(self, job: HostJob) -> Any:
         """Wait for an actor's result. Raise HostLostError if it needs gossip models from an actor that was lost."""
         try:
             return super()._collect(job)
@@ -103,15 +105,15 @@ class RayGrid(HostedGrid):
                 raise HostLostError(f"host {job.host} needs the models of another host, which was lost") from cause
             raise
 
-    def train_single_client(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
+    def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
         return self.hosts.call(job.host, "train_single_client", call, client, *self._build_arguments(job))
 
-    def _build_arguments(self, job: NodeJob) -> list[Any]:
+    def _build_arguments(self, job: HostJob) -> list[Any]:
         assert isinstance(job, RayJob)
-        return [large.get_argument_for(job.host in self.hosts.local_hosts) for large in job.large]
+        return [large.get_reference(job.host in self.hosts.local_hosts) for large in job.large_records]
 
-    def whole(self, job: NodeJob, answer: Any) -> Any:
+    def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
         """Return a Ray actor's result, with the large arrays from its shared memory put back into the replies.
 
         Raises
@@ -120,7 +122,7 @@ class RayGrid(HostedGrid):
         """
         replies, seconds, published, shared_refs = answer
         try:
-            transport.attach(replies, shared_refs, self.hosts.reader)
+            transport.attach_large_records(replies, shared_refs, self.hosts.reader)
         except (OSError, ValueError) as error:
             raise LostError(
                 "host-lost", f"{self.hosts.name(job.host)} was lost before its reply was read ({error})"

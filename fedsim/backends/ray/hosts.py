@@ -18,27 +18,27 @@ from ray.experimental import internal_kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedsim.backends import hosted_grid, pickling
-from fedsim.backends.grid import Notice
-from fedsim.backends.heartbeat import HEARTBEAT_S, PATIENCE_S, SilenceTimer
+from fedsim.backends.grid import NoticeCallback
+from fedsim.backends.heartbeat import HEARTBEAT_S, WAIT_NOTICE_S, HeartbeatTimer
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.hosted_grid import LostError, host_name, suggest_memory_savings
+from fedsim.backends.hosted_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_sources
-from fedsim.system.portable import count_oom_kills, free_ram, read_command_line
+from fedsim.system.portable import count_oom_kills, read_command_line, read_free_ram
 
-ANSWER_S = 2.0
+HEARTBEAT_READ_TIMEOUT_S = 2.0
 """Time limit for reading a heartbeat from the cluster's control service."""
-SEEN_S = 5.0
+LOSS_DETECTION_S = 5.0
 """How long to wait, after a broken connection, for the dead Ray process to become detectable."""
-CONTACT_S = 30.0
+FIRST_CALL_TIMEOUT_S = 30.0
 """Time limit for a call to a host that has just started."""
 
 
-class Machine(NamedTuple):
+class ClusterMachine(NamedTuple):
     """A cluster machine that trains clients: its address, its free RAM in bytes at the start, and its client groups."""
 
     address: str
@@ -52,10 +52,10 @@ class HostActor:
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
-        pickling.register()
+        pickling.register_record_picklers()
         threading.Thread(target=_send_heartbeats, args=(heartbeat_key,), daemon=True).start()
         self.shared, self.reader, self.shares_memory = SharedMemory(), SharedMemoryReader(), False
-        self._free_ram = free_ram()
+        self._free_ram = read_free_ram()
         self._failure: Exception | None = None
         try:
             self.host = self.host_type(plan, data, nodes)
@@ -132,7 +132,7 @@ class RayHosts:
         gpus: float,
         resources: Sequence[Mapping[str, float]],
         capacity_s: float,
-        notice: Notice,
+        notice: NoticeCallback,
     ) -> None:
         self.plan, self.nodes_of, self.capacity_s, self.notice = plan, nodes_of, capacity_s, notice
         self.resources = resources
@@ -147,7 +147,7 @@ class RayHosts:
         self._token = uuid4().hex
         self._cluster = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
         self._oom_kills = count_oom_kills()
-        self._places: dict[int, tuple[int, str]] = {}
+        self._pid_and_node_id: dict[int, tuple[int, str]] = {}
         self.local_hosts: set[int] = set()
         """The hosts that can read the driver's shared memory."""
         self.reader = SharedMemoryReader()
@@ -161,19 +161,19 @@ class RayHosts:
 
     def name(self, host: int) -> str:
         """Return the name of a Ray actor for log messages, such as `host-1 (nodes 1, 3)`."""
-        return host_name(host, self.nodes_of[host])
+        return format_host_name(host, self.nodes_of[host])
 
     @property
     def machines(self) -> int:
         """The number of machines on which the run's Ray actors are running."""
-        return len({node for _, node in self._places.values()})
+        return len({node for _, node in self._pid_and_node_id.values()})
 
-    def list_machines(self) -> list[Machine]:
+    def list_machines(self) -> list[ClusterMachine]:
         """Return the machines on which this run has Ray actors, each with its free RAM and its client groups."""
-        machines: dict[str, Machine] = {}
-        for host, (_, node) in sorted(self._places.items()):
+        machines: dict[str, ClusterMachine] = {}
+        for host, (_, node) in sorted(self._pid_and_node_id.items()):
             if node not in machines:
-                machines[node] = Machine(_find_node_address(node), self._free_ram[node], [])
+                machines[node] = ClusterMachine(_find_node_address(node), self._free_ram[node], [])
             machines[node].nodes.extend(self.nodes_of[host])
         return list(machines.values())
 
@@ -211,15 +211,17 @@ class RayHosts:
                 raise self._build_connection_error(error) from error
             now = time.monotonic()
             self._cluster.check()
-            if now - last_notice > PATIENCE_S:
+            if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting", host=f"host-{host}")
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            if heartbeat.seconds_since_heartbeat() > hosted_grid.HUNG_S:
-                raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HUNG_S:g} s")
+            if heartbeat.seconds_since_heartbeat() > hosted_grid.HEARTBEAT_TIMEOUT_S:
+                raise LostError(
+                    "hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HEARTBEAT_TIMEOUT_S:g} s"
+                )
 
     def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
         """Wait for the result of a call to a Ray actor. It needs no copy, because later calls cannot overwrite it."""
@@ -227,7 +229,7 @@ class RayHosts:
 
     def _build_connection_error(self, error: OSError) -> ClusterLostError:
         """Return the error for a broken connection to Ray, or raise a more specific one if a Ray process has died."""
-        until = time.monotonic() + SEEN_S
+        until = time.monotonic() + LOSS_DETECTION_S
         while time.monotonic() < until:
             self._cluster.check(thoroughly=True)
             time.sleep(0.1)
@@ -273,7 +275,7 @@ class RayHosts:
         while True:
             try:
                 training, process, node, free = ray.get(reference, timeout=1.0)
-                self._places[host] = (process, node)
+                self._pid_and_node_id[host] = (process, node)
                 # The first host on a machine measures before the others have allocated anything.
                 self._free_ram[node] = max(free, self._free_ram.get(node, 0))
                 self._check_software(host, node)
@@ -307,7 +309,7 @@ class RayHosts:
             if now - began > self.capacity_s:
                 advice = "lower `engine.hosts` or `engine.gpus_per_host`"
                 raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")
-            if now - last_notice > PATIENCE_S:
+            if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
 
@@ -318,13 +320,15 @@ class RayHosts:
         # Being on the same machine is not enough: the host may be in another container.
         expected = uuid4().bytes
         (shared_ref,) = self._test_memory.write([np.frombuffer(expected, np.uint8)])
-        if ray.get(self.actors[host].reads_shared_memory.remote(shared_ref, expected), timeout=CONTACT_S):
+        if ray.get(self.actors[host].reads_shared_memory.remote(shared_ref, expected), timeout=FIRST_CALL_TIMEOUT_S):
             self.local_hosts.add(host)
 
     def _check_software(self, host: int, node: str) -> None:
         """Check the software versions of a machine that joined the cluster after the run began."""
         if node not in self._versions.passed:
-            versions = ray.get(self.actors[host].read_software_versions.remote(), timeout=version_check.CHECK_S)
+            versions = ray.get(
+                self.actors[host].read_software_versions.remote(), timeout=version_check.REPORT_TIMEOUT_S
+            )
             self._versions.check(node, _find_node_address(node), versions)
 
     def _stop_host(self, host: int) -> None:
@@ -333,7 +337,7 @@ class RayHosts:
         Its process is also killed by id, because Ray forgets a frozen process without ending it.
         """
         ray.kill(self.actors[host], no_restart=True)
-        process, node = self._places.pop(host, (0, ""))
+        process, node = self._pid_and_node_id.pop(host, (0, ""))
         self.local_hosts.discard(host)
         self.reader.unmap_segment(process)
         if not process:
@@ -367,12 +371,12 @@ class _HeartbeatMonitor:
     def __init__(self, key: str) -> None:
         self._key = key
         self._last: bytes | None = None
-        self._silence = SilenceTimer()
+        self._silence = HeartbeatTimer()
 
     def seconds_since_heartbeat(self) -> float:
         try:  # Without a time limit, a dead control service would block this call until Ray kills the driver.
             client: Callable[[], Any] = internal_kv.internal_kv_get_gcs_client
-            beat = client().internal_kv_get(self._key.encode(), None, timeout=ANSWER_S)
+            beat = client().internal_kv_get(self._key.encode(), None, timeout=HEARTBEAT_READ_TIMEOUT_S)
         except RayError:
             beat = self._last  # no answer counts as no heartbeat
         previous, self._last = self._last, beat

@@ -20,9 +20,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-MARK = "FEDSIM_SESSION"
+SESSION_VARIABLE = "FEDSIM_SESSION"
 """The environment variable that holds the session's folder. Every process of a local Ray session inherits it."""
-PATIENCE_S = 10.0
+KILL_TIMEOUT_S = 10.0
 PROC = Path("/proc")
 
 
@@ -45,7 +45,7 @@ def _find_processes_with_psutil(folder: str) -> Iterator[int]:
     for process in psutil.process_iter():
         try:
             command = " ".join(process.cmdline())
-            in_session = process.environ().get(MARK) == folder
+            in_session = process.environ().get(SESSION_VARIABLE) == folder
             if process.pid != os.getpid() and "ray" in command and Path(__file__).name not in command and in_session:
                 yield process.pid
         except (psutil.Error, OSError):
@@ -54,7 +54,7 @@ def _find_processes_with_psutil(folder: str) -> Iterator[int]:
 
 def _belongs_to_session(process: Path, folder: str) -> bool:
     command = (process / "cmdline").read_bytes()
-    marked = f"{MARK}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
+    marked = f"{SESSION_VARIABLE}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
     if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"
         return False
     return b"ray" in command and (marked or (command.startswith(b"ray::") and _has_open_file_in(folder, process)))
@@ -64,9 +64,9 @@ def _has_open_file_in(folder: str, process: Path) -> bool:
     return any(os.readlink(file).startswith(f"{folder}/") for file in (process / "fd").iterdir())
 
 
-def clear(folder: str) -> None:
+def clean_up_session(folder: str) -> None:
     """Kill the remaining processes of a local Ray session, then remove the session's folder."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + KILL_TIMEOUT_S
     while time.monotonic() < deadline:  # repeated, because a process may start another before it is killed
         remaining = list(find_session_processes(folder))
         for process in remaining:
@@ -80,4 +80,4 @@ def clear(folder: str) -> None:
 
 if __name__ == "__main__":
     sys.stdin.buffer.read()
-    clear(sys.argv[1])
+    clean_up_session(sys.argv[1])

@@ -19,36 +19,36 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from fedsim.backends.heartbeat import PATIENCE_S
+from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.ray import reaper
 from fedsim.backends.ray.cluster import check_reachable
-from fedsim.backends.ray.reaper import MARK, clear
+from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.system import cgroup, portable
 from fedsim.system.signals import get_stop_signals
-from fedsim.variables import ONE_THREAD
+from fedsim.variables import SINGLE_THREAD_VARIABLES
 
-PINNED = {
-    **ONE_THREAD,
+FIXED_ENVIRONMENT = {
+    **SINGLE_THREAD_VARIABLES,
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_TRAIN_ENABLE_V2_MIGRATION_WARNINGS": "0",
 }
 """Environment of every process of a run. With one thread per host, results do not depend on the number of cores."""
 
-LOCAL = {
+LOCAL_ENVIRONMENT = {
     "RAY_worker_register_timeout_seconds": "300",
     "RAY_agent_register_timeout_ms": "300000",
     "RAY_worker_niceness": "0",
 }
 """Additional environment of a local session. A busy machine is slow to start Ray's processes, and at Ray's default
 niceness of 15 a host would get a thirtieth of a core beside two busy processes."""
-TOKEN = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
-JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+AUTH_VARIABLES = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
+JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by `ray job submit`. It refers to files stored in the job's cluster, which a local session cannot fetch."""
-START_S = 300.0
+START_TIMEOUT_S = 300.0
 """Time limit for a session to start while its processes are alive."""
-SKIPPED = ("start_monitor", "start_api_server", "start_log_monitor")
+SKIPPED_SERVICES = ("start_monitor", "start_api_server", "start_log_monitor")
 """Ray services that a local session does not start: the autoscaler, the dashboard and log forwarding."""
 SOCKET_PATH_BYTES = 103 if sys.platform == "darwin" else 107
 """The operating system's limit on the path of a Unix socket."""
@@ -68,7 +68,7 @@ class RaySession:
     folder: Path | None
 
     @property
-    def log(self) -> str:
+    def log_location(self) -> str:
         """The location of Ray's own logs."""
         return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
 
@@ -89,9 +89,9 @@ def build_local_resources(cpus: int) -> dict[str, int]:
     """Return the `ray.init` arguments for a local session with `cpus` actors, within this process's memory limit."""
     # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
     resources = {"num_cpus": max(cpus, portable.count_usable_cores())}
-    if cgroup.free_memory(portable.PROC) is not None:
+    if cgroup.read_free_memory(portable.PROC) is not None:
         # Ray's default is 30% of the memory, but Ray does not see the limit of a Slurm job.
-        size = min(0.3 * portable.free_ram(), 0.95 * portable.free_shared())
+        size = min(0.3 * portable.read_free_ram(), 0.95 * portable.read_free_shared_memory())
         resources["object_store_memory"] = max(SMALLEST_OBJECT_STORE, int(size))
     return resources
 
@@ -115,7 +115,7 @@ def open_ray_session(
     ClusterLostError : Ray does not start, or the cluster is unreachable or has another version of Ray or Python.
     CapacityError : the machine lacks the resources to start Ray.
     """
-    os.environ.update({name: os.environ.get(name, value) for name, value in PINNED.items()})
+    os.environ.update({name: os.environ.get(name, value) for name, value in FIXED_ENVIRONMENT.items()})
     import ray
 
     folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_temporary_root())) if address == "local" else None
@@ -133,9 +133,11 @@ def open_ray_session(
             if folder is None:
                 ray.init(address=address, **options)
             else:
-                os.environ.pop(JOB_CONFIG, None)
-                _configure_ray_environment({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
-                start(folder, lambda: ray.init(address=address, **options), notice)
+                os.environ.pop(JOB_CONFIG_VARIABLE, None)
+                _configure_ray_environment(
+                    {**LOCAL_ENVIRONMENT, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+                )
+                start_local_session(folder, lambda: ray.init(address=address, **options), notice)
             get_stop_signals().reinstall_handlers()  # ray.init has replaced the signal handlers
         yield RaySession(address, folder)
     except (ConnectionError, TimeoutError) as error:
@@ -153,14 +155,14 @@ def open_ray_session(
             warnings.simplefilter("ignore", ResourceWarning)  # Ray does not wait for the processes it ends
             ray.shutdown()
         if folder is not None and reaper_process is not None:
-            os.environ.pop(MARK, None)
-            changed = (*LOCAL, *TOKEN, JOB_CONFIG)
+            os.environ.pop(SESSION_VARIABLE, None)
+            changed = (*LOCAL_ENVIRONMENT, *AUTH_VARIABLES, JOB_CONFIG_VARIABLE)
             for name in changed:
                 os.environ.pop(name, None)
             _configure_ray_environment({name: before[name] for name in changed if name in before})
             if log is not None:
                 _save_error_logs(folder, log)
-            clear(str(folder))
+            clean_up_session(str(folder))
             reaper_process.communicate()  # closes the reaper's input; it finds nothing left to do and exits
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
@@ -177,11 +179,11 @@ def _configure_ray_environment(environment: dict[str, str]) -> None:
     core.Config.initialize("")
 
 
-def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | None = None) -> None:
+def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | None = None) -> None:
     """Call `init` to start a session in `folder` on the loopback interface. A failed start is repeated once.
 
     Ray gives up after half a minute, however busy the machine is. This function waits as long as Ray's processes are
-    alive, up to `START_S` seconds or until a signal arrives.
+    alive, up to `START_TIMEOUT_S` seconds or until a signal arrives.
 
     The processes are detached from the terminal, so that Ctrl-C reaches only the driver, which then stops them in
     order. A raylet that received the signal would kill the driver.
@@ -210,16 +212,16 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
             except RuntimeError as error:  # the node is not registered yet
                 now = time.monotonic()
                 ended = any(process.poll() is not None for process in started)
-                if ended or now - began > START_S:
-                    reason = "one of Ray's processes ended" if ended else f"no answer in {START_S:.0f} s"
+                if ended or now - began > START_TIMEOUT_S:
+                    reason = "one of Ray's processes ended" if ended else f"no answer in {START_TIMEOUT_S:.0f} s"
                     raise ClusterLostError(reason) from error
-                if notice is not None and now - last_notice > PATIENCE_S:
+                if notice is not None and now - last_notice > WAIT_NOTICE_S:
                     last_notice = now
                     notice(f"waiting for Ray to start for {now - began:.0f} s", kind="waiting")
                 get_stop_signals().raise_deferred_signal()
                 time.sleep(0.2)
 
-    skipped: dict[str, Any] = dict.fromkeys(SKIPPED, lambda *_, **__: None)
+    skipped: dict[str, Any] = dict.fromkeys(SKIPPED_SERVICES, lambda *_, **__: None)
     with (
         patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False),
         patch.object(services, "get_node", wait_for_node),
@@ -240,9 +242,9 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 if is_last_attempt:
                     raise ClusterLostError(f"Ray did not start on this machine in two attempts: {error}") from error
                 ray.shutdown()
-                clear(str(folder))
+                clean_up_session(str(folder))
                 started.clear()
-                folder.mkdir(mode=0o700)  # `clear` has removed it
+                folder.mkdir(mode=0o700)  # `clean_up_session` has removed it
 
 
 def _start_raylet_without_waiting(start_raylet: Callable[..., None]) -> Callable[..., None]:
@@ -279,7 +281,7 @@ def _mute_worker_reports() -> None:
 
 def _start_reaper(folder: Path) -> subprocess.Popen[bytes]:
     """Start a process that kills the Ray session's processes and removes its folder, even if fedsim is killed."""
-    os.environ[MARK] = str(folder)
+    os.environ[SESSION_VARIABLE] = str(folder)
     # -S starts faster, but outside Linux the reaper needs psutil from site-packages.
     flags = ["-S"] if reaper.PROC.is_dir() else []
     command = [sys.executable, "-E", *flags, reaper.__file__, str(folder)]

@@ -16,15 +16,15 @@ from flwr.app import ArrayRecord, RecordDict
 
 from fedsim.backends import arrays
 from fedsim.backends.arrays import ArrayView
-from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.hosted_grid import HostJob
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
 
 INLINE_BYTES = 100_000
 """Records up to this size are sent inside the call."""
 
-Call = tuple[int, RecordDict, dict[str, int]]
+NodeCall = tuple[int, RecordDict, dict[str, int]]
 """A node, its message without the large records, and the positions of those records among the call's arguments."""
-PostedRecord = dict[str, SharedArrayRef]
+SharedRecordRef = dict[str, SharedArrayRef]
 
 
 class LargeRecord:
@@ -35,26 +35,26 @@ class LargeRecord:
 
     def __init__(self, record: ArrayRecord) -> None:
         self.record = record
-        self.posted: PostedRecord = {}
+        self.shared_ref: SharedRecordRef = {}
         self._reference: Any = None
 
-    def get_argument_for(self, shares_memory: bool) -> Any:
+    def get_reference(self, shares_memory: bool) -> Any:
         """Return a reference to the record: in shared memory if the actor can read that, else in Ray's store."""
-        if shares_memory and self.posted:
-            return self.posted
+        if shares_memory and self.shared_ref:
+            return self.shared_ref
         if self._reference is None:
             self._reference = ray.put(self.record)
         return self._reference
 
 
 @dataclass(kw_only=True)
-class RayJob(NodeJob):
+class RayJob(HostJob):
     """The work of one Ray actor in one round, with the large arrays that are sent separately from its messages."""
 
-    large: list[LargeRecord]
+    large_records: list[LargeRecord]
 
 
-def pack(
+def build_ray_job(
     host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeRecord]
 ) -> RayJob:
     """Combine the messages for one Ray actor into a job, and take their large records out.
@@ -77,11 +77,11 @@ def pack(
                 large.append(large_records.setdefault(id(record), LargeRecord(record)))
             detached[name] = positions[id(record)]
         calls.append((node, small_records, detached))
-    return RayJob(host, round, keys, calls, large=large)
+    return RayJob(host, round, keys, calls, large_records=large)
 
 
-def unpack(
-    call: Call, attachments: Sequence[ArrayRecord | PostedRecord], reader: SharedMemoryReader
+def unpack_call(
+    call: NodeCall, attachments: Sequence[ArrayRecord | SharedRecordRef], reader: SharedMemoryReader
 ) -> tuple[int, RecordDict]:
     """Return the destination node and the complete message of a call, with its large records put back."""
     node, content, detached = call
@@ -94,10 +94,10 @@ def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> N
     """Write a round's large records, such as the model, to shared memory for the Ray actors on this machine."""
     records = list(large)
     for record, shared_refs in zip(records, _write_records(shared, [record.record for record in records]), strict=True):
-        record.posted = shared_refs
+        record.shared_ref = shared_refs
 
 
-def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, PostedRecord]]:
+def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
     """Move the large records of an actor's replies to its shared memory, and return their locations for each reply."""
     names = [[name for name, record in content.items() if _is_large(record)] for content in contents]
     removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
@@ -105,8 +105,8 @@ def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[st
     return [{name: next(shared_refs) for name in large_names} for large_names in names]
 
 
-def attach(
-    contents: Sequence[RecordDict], shared_refs: Sequence[Mapping[str, PostedRecord]], reader: SharedMemoryReader
+def attach_large_records(
+    contents: Sequence[RecordDict], shared_refs: Sequence[Mapping[str, SharedRecordRef]], reader: SharedMemoryReader
 ) -> None:
     """Put large records from an actor's shared memory back into its replies. The actor's next call overwrites them."""
     for content, locations in zip(contents, shared_refs, strict=True):
@@ -114,13 +114,13 @@ def attach(
             content[name] = _read_record(record, reader)
 
 
-def _read_record(record: ArrayRecord | PostedRecord, reader: SharedMemoryReader) -> ArrayRecord:
+def _read_record(record: ArrayRecord | SharedRecordRef, reader: SharedMemoryReader) -> ArrayRecord:
     if isinstance(record, ArrayRecord):
         return record
-    return arrays.record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
+    return arrays.build_array_record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
 
 
-def _write_records(shared: SharedMemory, records: Sequence[Any]) -> list[PostedRecord]:
+def _write_records(shared: SharedMemory, records: Sequence[Any]) -> list[SharedRecordRef]:
     locations = iter(shared.write([array.numpy() for record in records for array in record.values()]))
     return [{name: next(locations) for name in record} for record in records]
 

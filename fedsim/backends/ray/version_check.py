@@ -12,7 +12,7 @@ from fedsim.backends.ray.cluster import list_live_machines
 from fedsim.core import ClusterLostError
 from fedsim.system.versions import PACKAGES
 
-CHECK_S = 300.0
+REPORT_TIMEOUT_S = 300.0
 """Time limit for a machine to report its versions. Starting Python on a network file system can take minutes."""
 
 
@@ -91,7 +91,7 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
         node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
         for node_id in addresses
     }
-    deadline = time.monotonic() + CHECK_S
+    deadline = time.monotonic() + REPORT_TIMEOUT_S
     for node_id, answer in answers.items():
         while node_id in list_live_machines():
             try:
@@ -99,7 +99,7 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
             except GetTimeoutError as error:
                 if time.monotonic() < deadline:
                     continue
-                text = f"the cluster's machine {addresses[node_id]} did not start a process in {CHECK_S:g} s"
+                text = f"the cluster's machine {addresses[node_id]} did not start a process in {REPORT_TIMEOUT_S:g} s"
                 raise ClusterLostError(f"{text}; restart Ray on that machine or remove it") from error
             except RayError:
                 pass  # The machine or the process is gone. If a host starts there after all, it is checked then.

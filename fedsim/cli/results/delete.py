@@ -29,14 +29,14 @@ def delete(
     """
     from contextlib import ExitStack
 
-    from fedsim.analysis.frames import chosen, open_for_writing, store_for
+    from fedsim.analysis.frames import choose_store, open_for_writing, select_runs
     from fedsim.core.errors import ScenarioError
-    from fedsim.engine.run.folder import reopen
+    from fedsim.engine.run.folder import reopen_run_folder
     from fedsim.store.tags import delete_run_rows
 
-    with open_for_writing(store_for(runs, store)) as database:
+    with open_for_writing(choose_store(runs, store)) as database:
         # For a copied folder, the database row belongs to the original.
-        rows = chosen(database.runs(), runs, moved=False)
+        rows = select_runs(database.runs(), runs, match_moved_folders=False)
         with_folders = [row for row in rows if _is_folder_of(row)]
         for row in rows:
             folder_note = f", and {row.folder}" if folders and row in with_folders else ""
@@ -48,7 +48,7 @@ def delete(
             for (
                 row
             ) in with_folders:  # Lock all folders first, so that an active run is rejected before anything is deleted.
-                locked.append(reopen(row.folder))
+                locked.append(reopen_run_folder(row.folder))
                 stack.callback(locked[-1].release)
             delete_run_rows(database, [row.run for row in rows])
             for folder in locked if folders else ():
@@ -71,9 +71,9 @@ def _confirm(question: str) -> bool:
 
 def _is_folder_of(row: RunRow) -> bool:
     """Return whether the run's folder exists and still holds this run, not one that overwrote it."""
-    from fedsim.engine.run.folder import NOTE
+    from fedsim.engine.run.folder import METADATA_FILE
 
     try:
-        return bool(row.folder) and json.loads((Path(row.folder) / NOTE).read_text())["run"] == row.run
+        return bool(row.folder) and json.loads((Path(row.folder) / METADATA_FILE).read_text())["run"] == row.run
     except (OSError, ValueError, KeyError, TypeError):
         return False

@@ -24,15 +24,15 @@ def export(
     --------
     fedsim export runs/short --out short.csv
     """
-    from fedsim.analysis.frames import load_checked, open_for_reading, store_for
+    from fedsim.analysis.frames import choose_store, load_and_check_metrics, open_for_reading
     from fedsim.core.errors import ScenarioError
     from fedsim.metrics.csv_text import escape_text_cells
 
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):
         raise ScenarioError(f"--format: must be csv or parquet, got {kind or 'nothing'}")
-    with open_for_reading(store_for(runs, store)) as database:
-        frame, problems = load_checked(database, runs, metric or None)
+    with open_for_reading(choose_store(runs, store)) as database:
+        frame, problems = load_and_check_metrics(database, runs, metric or None)
     if problems:
         raise ScenarioError("\n".join(problems))
     content = io.BytesIO()

@@ -43,12 +43,12 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.curves.plot import KINDS, CurveFigure
-    from fedsim.analysis.frames import chosen, open_for_reading, store_for
+    from fedsim.analysis.curves.plot import FIGURE_FORMATS, CurveFigure
+    from fedsim.analysis.frames import choose_store, open_for_reading, select_runs
     from fedsim.core import ScenarioError
     from fedsim.system.files import atomic_write
 
-    kind = next((suffix for suffix in KINDS if out.suffix.lower() == f".{suffix}"), None)
+    kind = next((suffix for suffix in FIGURE_FORMATS if out.suffix.lower() == f".{suffix}"), None)
     if kind is None:
         raise ScenarioError(f"--out {out}: the file name must end in .pdf, .svg, .png or .html")
     names = None if y is None else tuple(name.strip() for name in y.split(",") if name.strip())
@@ -57,14 +57,14 @@ def figure(
         None if scenario is None else scenario.figure, {"x": x, "y": names, "panels": panels, "width": width}
     )
     scenario_store = None if scenario is None else scenario.metrics.store
-    with open_for_reading(store_for(what, store or scenario_store)) as database:
+    with open_for_reading(choose_store(what, store or scenario_store)) as database:
         rows = (
-            chosen(database.runs(), what)
+            select_runs(database.runs(), what)
             if scenario is None
             else _find_runs_of_scenario(database.runs(), scenario.name)
         )
         curves = CurveFigure(database, tuple(rows), config)
-        parts, excluded = curves.render_panels(kind) if each else {"": curves.render(kind)}, curves.not_counted
+        parts, excluded = curves.render_panels(kind) if each else {"": curves.render(kind)}, curves.excluded_runs_note
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         atomic_write(path, content)

@@ -25,14 +25,14 @@ def report(
     --------
     fedsim report runs/short --out report.html
     """
-    from fedsim.analysis.frames import chosen, open_for_reading, store_for
+    from fedsim.analysis.frames import choose_store, open_for_reading, select_runs
     from fedsim.core import ScenarioError
 
     kind = out.suffix.lower().lstrip(".")
     if kind not in ("html", "png", "pdf", "svg"):
         raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
-    with open_for_reading(store_for(runs, store)) as database:
-        rows = chosen(database.runs(), runs)
+    with open_for_reading(choose_store(runs, store)) as database:
+        rows = select_runs(database.runs(), runs)
         from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write
 
@@ -43,5 +43,5 @@ def report(
             atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
     groups = len(run_report.run_groups)
     typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
-    if run_report.not_counted:
-        typer.echo(f"excluded runs: {run_report.not_counted}", err=True)
+    if run_report.excluded_runs_note:
+        typer.echo(f"excluded runs: {run_report.excluded_runs_note}", err=True)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from fedsim.store.database import RunRow
 
 
-FINAL = {"test_accuracy": ".4f", "test_loss": ".4g"}
+FINAL_METRIC_FORMATS = {"test_accuracy": ".4f", "test_loss": ".4g"}
 """The metrics shown from the last evaluation, with their number formats."""
 
 
@@ -54,7 +54,7 @@ def runs(
     extra_columns = {
         "group": [match.group for match in shown],
         "differs": [differences[match.run] for match in shown],
-        "tags": [match.tagged for match in shown],
+        "tags": [match.tags_text for match in shown],
     }
     extra_columns = {title: cells for title, cells in extra_columns.items() if any(cells)}
     table = Table(box=None, pad_edge=False)
@@ -64,7 +64,7 @@ def runs(
         table.add_column(column, no_wrap=True, justify="right" if column == "seed" else "left")
     for column in extra_columns:
         table.add_column(column, overflow="fold")
-    for metric in FINAL:
+    for metric in FINAL_METRIC_FORMATS:
         table.add_column(get_display_name(metric), justify="right")
     for index, match in enumerate(shown):
         first, last = _build_cells(rows[match.run])
@@ -86,7 +86,10 @@ def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     progress, started = f"{row.round}/{row.rounds}", _format_timestamp(row.started)
-    metrics = (f"{final[name]:{form}}" if isinstance(final.get(name), float) else "" for name, form in FINAL.items())
+    metrics = (
+        f"{final[name]:{form}}" if isinstance(final.get(name), float) else ""
+        for name, form in FINAL_METRIC_FORMATS.items()
+    )
     return (row.run, row.name, row.strategy, str(row.seed), row.status, progress, started), tuple(metrics)
 
 

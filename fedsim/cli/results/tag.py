@@ -22,20 +22,20 @@ def tag(
     --------
     fedsim tag runs/short best --note "as in the paper"
     """
-    from fedsim.analysis.frames import chosen, open_for_writing, store_for
+    from fedsim.analysis.frames import choose_store, open_for_writing, select_runs
     from fedsim.core.errors import ScenarioError
     from fedsim.store import tags
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
     tags.check_tag(word)
-    with open_for_writing(store_for([run], store)) as database:
-        ids = [row.run for row in chosen(database.runs(), [run])]
+    with open_for_writing(choose_store([run], store)) as database:
+        ids = [row.run for row in select_runs(database.runs(), [run])]
         if remove:
-            count = tags.remove(database, ids, word)
+            count = tags.remove_tag(database, ids, word)
             if not count:
                 raise ScenarioError(f"{run}: has no tag {word}; `fedsim runs` lists the tags of each run")
             typer.echo(f"{word}: removed from {count} run{'s' if count > 1 else ''}")
             return
-        tags.add(database, ids, word, note)
+        tags.add_tag(database, ids, word, note)
     typer.echo(f"{word}: {', '.join(ids)}")

@@ -10,7 +10,7 @@ import typer
 
 from fedsim.cli.options import OverwriteRunOption
 
-SCENARIO = "quickstart.yaml"
+QUICKSTART_FILE = "quickstart.yaml"
 """The packaged copy of `scenarios/quickstart.yaml`, in this module's folder."""
 
 
@@ -31,16 +31,16 @@ def demo(
     from fedsim.core import NonFiniteError
     from fedsim.scenario import load
 
-    with as_file(files("fedsim.cli.run") / SCENARIO) as path:
+    with as_file(files("fedsim.cli.run") / QUICKSTART_FILE) as path:
         loaded = load(path, ["engine.kind=serial"])
 
     from rich.console import Console
 
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.run.run import execute_run
     from fedsim.metrics.registry import get_display_name
     from fedsim.metrics.sinks.console import ConsoleSink
 
-    result = execute(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
+    result = execute_run(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
     if result.status == "diverged":
         raise NonFiniteError(result.summary["reason"])
     accuracy = result.summary["final"]["test_accuracy"]

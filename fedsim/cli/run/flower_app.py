@@ -36,9 +36,9 @@ def flower_app(
     --------
     fedsim flower-app examples/flower_client/app --nodes 10 --run-config "num-server-rounds=3"
     """
-    from fedsim.system.terminal import as_written
+    from fedsim.system.terminal import unescaped_output
 
-    with as_written():  # Includes the import of Flower, whose logger keeps the stream that is current at import.
+    with unescaped_output():  # Includes the import of Flower, whose logger keeps the stream that is current at import.
         from fedsim.backends.flower.app_folder import read_app
         from fedsim.backends.flower.app_run import run_app
 

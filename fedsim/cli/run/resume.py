@@ -26,12 +26,12 @@ def resume(
     from rich.console import Console
 
     from fedsim.core import NonFiniteError
-    from fedsim.engine.run.bucket import run_folder_of
+    from fedsim.engine.run.bucket import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
     from fedsim.metrics.summary import read_summary
 
-    path = run_folder_of(folder, out)
+    path = resolve_run_folder(folder, out)
     earlier_summary = read_summary(path)
     result = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
     if not quiet and result.summary == earlier_summary:

@@ -26,20 +26,20 @@ def run(
     """
     from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.core import NonFiniteError
-    from fedsim.scenario import load, warnings
+    from fedsim.scenario import find_warnings, load
 
     loaded = load(scenario, collect_overrides(set_, device))
-    for warning in () if quiet else warnings(loaded, alone=True):
+    for warning in () if quiet else find_warnings(loaded, single_run=True):
         typer.echo(str(warning), err=True)
 
     with prestart_fork_server(loaded) as fork_server:
         from rich.console import Console
 
         # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.
-        from fedsim.engine.run.run import execute
+        from fedsim.engine.run.run import execute_run
         from fedsim.metrics.sinks.console import ConsoleSink
 
         sinks = [] if quiet else [ConsoleSink(Console())]
-        result = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, fork_server=fork_server)
+        result = execute_run(loaded, out=out, overwrite=overwrite, sinks=sinks, fork_server=fork_server)
     if result.status == "diverged":
         raise NonFiniteError(result.summary["reason"])

@@ -67,56 +67,60 @@ def data(
         _print_quadratic(loaded, dataset)
         return
     summary = summarize_labels(dataset)
-    if out is not None and not summary.labels.shape[1]:
+    if out is not None and not summary.label_counts.shape[1]:
         raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot; omit --out")
     _print_partition(loaded, dataset, summary)
     if out is not None:
-        from fedsim.data.picture import draw
+        from fedsim.data.picture import plot_partition
         from fedsim.system.files import atomic_write
         from fedsim.system.terminal import escape_control_characters
 
-        atomic_write(out, draw(summary, escape_control_characters(loaded.name), _describe_dataset(loaded, dataset)))
+        atomic_write(
+            out, plot_partition(summary, escape_control_characters(loaded.name), _describe_dataset(loaded, dataset))
+        )
         typer.echo(f"picture: {out}")
 
 
 def _list_datasets() -> None:
     from urllib.parse import urlsplit
 
-    from fedsim.data.sources import catalogue
+    from fedsim.data.sources import get_catalog
 
-    for source in catalogue().values():
-        state = f"downloaded to {source.folder}" if source.is_here else f"{source.megabytes:.0f} MB, not downloaded"
-        lines = [source.about, f"license: {source.licence}"]
+    for source in get_catalog().values():
+        state = (
+            f"downloaded to {source.folder}" if source.is_downloaded else f"{source.megabytes:.0f} MB, not downloaded"
+        )
+        lines = [source.description, f"license: {source.license}"]
         if source.downloads:
             first = source.downloads[0]
             files = first.name if len(source.downloads) == 1 else f"{len(source.downloads)} files such as {first.name}"
             lines.append(f"publisher: {files} from {urlsplit(first.mirrors[0]).hostname}")
-        if source.origin:
-            lines.append(f"package: {source.origin}")
+        if source.package_name:
+            lines.append(f"package: {source.package_name}")
         typer.echo(f"{source.name:<16}" + f"\n{'':<16}".join([*lines, state]))
 
 
 def _get_dataset(name: str | None, local_files: Path | None, source: str | None) -> None:
     from fedsim.core.errors import ScenarioError
-    from fedsim.data.sources import catalogue
+    from fedsim.data.sources import get_catalog
     from fedsim.scenario.messages import did_you_mean
 
-    datasets = catalogue()
+    datasets = get_catalog()
     if name is None:
         raise ScenarioError(f"get: the dataset name is missing; choose from {', '.join(datasets)}")
     if name not in datasets:
         raise ScenarioError(
             f"get: unknown dataset {name!r}{did_you_mean(name, datasets)}; choose from {', '.join(datasets)}"
         )
-    fetched = datasets[name].get(local_files, source)
+    fetched = datasets[name].download_to_cache(local_files, source)
     typer.echo(f"{name}: {'' if fetched else 'already '}in {datasets[name].folder}, checksums verified")
 
 
 def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSummary) -> None:
     import numpy as np
 
-    from fedsim.core import Targets
-    from fedsim.core.input_fields import find_fields
+    from fedsim.core import TargetSpec
+    from fedsim.core.input_fields import find_input_fields
     from fedsim.data.reading.table_columns import format_names
     from fedsim.data.reading.table_texts import TextTable
     from fedsim.data.table import Table
@@ -127,16 +131,21 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
     ]
     rows += (
         []
-        if not summary.labels.shape[1]
+        if not summary.label_counts.shape[1]
         else [
-            ("labels", summary.labels_held, ".0f", f"of {labels}"),
+            ("labels", summary.num_distinct_labels, ".0f", f"of {labels}"),
             (
                 "label entropy (bits)",
-                summary.entropy,
+                summary.label_entropy,
                 ".2f",
                 f"{np.log2(max(labels, 1)):.2f} if all labels are equally common",
             ),
-            ("label skew", summary.distance, ".2f", "total variation distance to the overall labels, from 0 to 1"),
+            (
+                "label skew",
+                summary.total_variation_distance,
+                ".2f",
+                "total variation distance to the overall labels, from 0 to 1",
+            ),
         ]
     )
     typer.echo(f"{scenario.name}: {_describe_dataset(scenario, dataset)}\n")
@@ -146,27 +155,29 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
         numbers = [f"{np.min(values):{form}}", f"{np.median(values):{form}}"]
         numbers += [f"{np.mean(values):{mean_form}}", f"{np.max(values):{form}}"]
         typer.echo(f"{name:<22}{''.join(f'{number:>9}' for number in numbers)}   {note}")
-    if len(summary.looked_at) < dataset.num_clients:
-        typer.echo(f"(labels of {len(summary.looked_at):,} evenly spaced clients; the data are generated on demand)")
+    if len(summary.sampled_clients) < dataset.num_clients:
+        typer.echo(
+            f"(labels of {len(summary.sampled_clients):,} evenly spaced clients; the data are generated on demand)"
+        )
     shape = " x ".join(map(str, dataset.input_shape))
     typer.echo(f"\ntest split  {len(dataset.test) if dataset.test else 0:,} examples")
-    targets = Targets.of(dataset)
-    kind = f"{targets.classes} classes" if targets.classes else "numbers"
-    is_text, inputs = isinstance(dataset, TextTable), find_fields(dataset)
+    targets = TargetSpec.from_data(dataset)
+    kind = f"{targets.num_classes} classes" if targets.num_classes else "numbers"
+    is_text, inputs = isinstance(dataset, TextTable), find_input_fields(dataset)
     if is_text:
         typer.echo("features    text, for the model's tokenizer")
     elif inputs is not None:
         typer.echo(f"features    {', '.join(f'{field.name} {field.shape} {field.dtype}' for field in inputs.fields)}")
     else:
-        typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
+        typer.echo(f"features    {shape} {'int64' if targets.has_integer_inputs else 'float32'}")
     if isinstance(scenario.data, Table):
-        names, others = scenario.data.used_columns(scenario.folder)
+        names, others = scenario.data.list_used_columns(scenario.folder)
         typer.echo(f"columns     {format_names(names)}")
         if others:
             typer.echo(f"left out    {format_names([f'{name} ({reason})' for name, reason in others.items()])}")
     if is_text and scenario.data.label is None:
         typer.echo("targets     the next token")
-    elif targets.shape or targets.numbers:
+    elif targets.shape or targets.is_regression:
         typer.echo(f"targets     {' x '.join(map(str, targets.shape)) or 'one'} of {kind}")
     typer.echo(f"in memory   {_format_size(dataset.nbytes)}")
 

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from fedsim.core import ScenarioError
-from fedsim.plugins.entry_points import entry_points
+from fedsim.plugins.entry_points import find_entry_points
 
 
 def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
@@ -27,21 +27,21 @@ def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]
     from fedsim.task import losses, metrics
 
     return {
-        "strategies": ("strategy: {name: ...}", strategies.catalogue),
-        "corrections": ("strategy: {correction: {name: ...}}", corrections.catalogue),
-        "personalization": ("personal: {method: ...}", personal.catalogue),
-        "datasets": ("data: {dataset: ...}", data.catalogue),
-        "partitions": ("data: {partition: {kind: ...}}", partitions.catalogue),
-        "models": ("model: {name: ...}", models.catalogue),
-        "losses": ("task: {loss: ...}", losses.catalogue),
-        "metrics": ("task: {metrics: [...]}", metrics.catalogue),
-        "optimizers": ("client: {optimizer: ...}", optimizers.catalogue),
-        "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.catalogue),
-        "client-work": ("client: {work: ...}", client_work.catalogue),
+        "strategies": ("strategy: {name: ...}", strategies.get_catalog),
+        "corrections": ("strategy: {correction: {name: ...}}", corrections.get_catalog),
+        "personalization": ("personal: {method: ...}", personal.get_catalog),
+        "datasets": ("data: {dataset: ...}", data.get_catalog),
+        "partitions": ("data: {partition: {kind: ...}}", partitions.get_catalog),
+        "models": ("model: {name: ...}", models.get_catalog),
+        "losses": ("task: {loss: ...}", losses.get_catalog),
+        "metrics": ("task: {metrics: [...]}", metrics.get_catalog),
+        "optimizers": ("client: {optimizer: ...}", optimizers.get_catalog),
+        "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.get_catalog),
+        "client-work": ("client: {work: ...}", client_work.get_catalog),
         "codecs": ("uplink: {codec: ...}", compression.catalogue),
         "processes": ("participation: {kind: ...}", participation.catalogue),
-        "sinks": ("metrics: {sinks: [...]}", sinks.catalogue),
-        "laws": ("probabilities: {law: ...}", participation.laws),
+        "sinks": ("metrics: {sinks: [...]}", sinks.discover_sink_configs),
+        "laws": ("probabilities: {law: ...}", participation.get_probability_distributions),
     }
 
 
@@ -80,7 +80,7 @@ def listing(
             str(vars(cls)["plugin_ref"].text): cls for cls in plugins if vars(cls)["extension_point"].group == group
         }
         locations = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in in_category.items()}
-        registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
+        registered = {name: _describe_entry_point(point) for name, point in find_entry_points(group).items()}
         lines = _format_table({**list_members(), **in_category}, width, locations)
         lines += [f"  {name}  {origin}" for name, origin in registered.items()]
         for line in lines:

@@ -80,10 +80,10 @@ def new(
     --------
     fedsim new mine
     """
-    from fedsim.scenario import from_dict, schema_text, slug
+    from fedsim.scenario import dump_json_schema, from_dict, slugify
 
     name = name.removesuffix(".yaml")
-    path = Path(out if out is not None else f"{slug(name)}.yaml")
+    path = Path(out if out is not None else f"{slugify(name)}.yaml")
     if path.exists():
         raise ScenarioError(f"{path} exists already; choose another name, or another path with --out")
     if not path.parent.is_dir():
@@ -95,7 +95,7 @@ def new(
     atomic_write(path, text.replace("<name>", _quote_for_yaml(name)).encode())
     typer.echo(f"wrote {path}; run it: fedsim run {path}")
     if not schema.exists():
-        atomic_write(schema, schema_text().encode())
+        atomic_write(schema, dump_json_schema().encode())
         typer.echo(f"wrote {schema}; editors use it to complete and check the scenarios in this folder")
 
 

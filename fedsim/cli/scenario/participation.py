@@ -44,12 +44,12 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
-    from fedsim.core import ScenarioError, World
-    from fedsim.participation.devices import build_environment
-    from fedsim.participation.schedules.pictures import write_pictures
+    from fedsim.core import EnvironmentInfo, ScenarioError
+    from fedsim.participation.devices import build_process_and_clock
+    from fedsim.participation.schedules.pictures import write_schedule_plots
     from fedsim.participation.schedules.report import summarize_as_numbers
     from fedsim.participation.schedules.statistics import summarize_process
-    from fedsim.scenario import load, slug
+    from fedsim.scenario import load, slugify
     from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
@@ -62,17 +62,17 @@ def participation(
     if out is not None and out.exists() and not out.is_dir():
         raise ScenarioError(f"--out {out}: is a file, not a folder; pass a folder for the plots")
     loaded = load(scenario, set or [])
-    folder = Path("runs") / f"{slug(loaded.name)}-participation" if out is None else out
-    if loaded.buffered is not None:
+    folder = Path("runs") / f"{slugify(loaded.name)}-participation" if out is None else out
+    if loaded.buffered_server is not None:
         _show_arrivals(loaded, rounds or loaded.rounds, folder)
         return
     data = loaded.load_data()
-    environment = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = build_environment(loaded.participation, loaded.devices, environment)
+    environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    process, _ = build_process_and_clock(loaded.participation, loaded.devices, environment)
     summary = summarize_process(process, rounds or loaded.rounds)
     sample = _sample_client_ids(data.num_clients)
     labels = data.label_counts(sample)
-    rates = (summary.rates if summary.probabilities is None else summary.probabilities)[sample]
+    rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
     numbers = summarize_as_numbers(summary, labels, rates)
     if hasattr(process, "frequencies_of") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
@@ -81,7 +81,7 @@ def participation(
         numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
     )
     title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
-    _write_numbers(folder, numbers, write_pictures(folder, title, summary, labels, rates))
+    _write_numbers(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
 
 
 def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
@@ -90,23 +90,23 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
 
     from rich.table import Table
 
-    from fedsim.engine.experiment.assembly import build
+    from fedsim.engine.experiment.assembly import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
-    from fedsim.participation.buffered.pictures import write_arrival_pictures
+    from fedsim.participation.buffered.pictures import write_arrival_plots
     from fedsim.system.terminal import escape_control_characters
 
-    experiment = build(scenario)  # The durations depend on the model's size.
+    experiment = build_experiment(scenario)  # The durations depend on the model's size.
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
 
     def iterate_steps() -> Iterator[ServerStep]:
-        for step in islice(experiment.arrivals.steps(), steps):
+        for step in islice(experiment.arrival_schedule.steps(), steps):
             yield step
             if limit_s is not None and step.time_s >= limit_s:
                 return
 
     counts = statistics.count_arrivals(iterate_steps(), population.num_clients)
-    rates = scenario.client.rate if experiment.rescales else None
+    rates = scenario.client.get_lr if experiment.rescales_stored_updates else None
     effective = predict_effective_weights(
         scenario.strategy, population, (step.cohort for step in iterate_steps()), rates
     )
@@ -114,18 +114,20 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
     console = create_console()
-    console.print(f"{title}, {population.num_clients:,} clients, {counts.steps:,} steps", style="bold", markup=False)
+    console.print(
+        f"{title}, {population.num_clients:,} clients, {counts.num_steps:,} steps", style="bold", markup=False
+    )
     totals = Table(box=None, pad_edge=False, show_header=False)
     clients = Table("fastest first", box=None, pad_edge=False)
     for name in ("seconds per update", "updates", "target weight", "effective weight"):
         clients.add_column(name, justify="right")
-    for total in statistics.list_totals(numbers):
+    for total in statistics.build_totals_table(numbers):
         totals.add_row(*total)
-    for row in statistics.list_clients_by_speed(counts, population.weights, effective):
+    for row in statistics.build_client_speed_table(counts, population.weights, effective):
         clients.add_row(*row)
     console.print(totals, "", clients, markup=False)
-    _print_bars(console, "staleness", statistics.bin_staleness(counts.staleness))
-    _write_numbers(folder, numbers, write_arrival_pictures(folder, title, counts, population.weights, effective))
+    _print_bars(console, "staleness", statistics.bin_staleness(counts.staleness_histogram))
+    _write_numbers(folder, numbers, write_arrival_plots(folder, title, counts, population.weights, effective))
 
 
 def _write_numbers(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:
@@ -160,13 +162,13 @@ def _fit_trace(
 ) -> None:
     """Fit a participation process to an availability trace. Print its scenario section and errors, and plot both."""
     from fedsim.core import ScenarioError
-    from fedsim.participation.fit import KINDS, draw, fit_process, read_trace_availability
+    from fedsim.participation.fit import FIT_FUNCTIONS, fit_process, read_trace_availability, save_fit_plot
     from fedsim.system.terminal import escape_control_characters
 
     if trace is None:
         raise ScenarioError("fit: the trace file is missing; use `fedsim participation fit TRACE --kind markov`")
     if kind is None:
-        raise ScenarioError(f"--kind: is required with `fit`; choose from {', '.join(KINDS)}")
+        raise ScenarioError(f"--kind: is required with `fit`; choose from {', '.join(FIT_FUNCTIONS)}")
     if set:
         raise ScenarioError("--set: applies only to a scenario, not to `fit`")
     if round_s is not None and not 0 < round_s < float("inf"):
@@ -182,7 +184,7 @@ def _fit_trace(
         typer.echo(f"# {name}: {'' if name.startswith('share') else '+- '}{error:.3g}")
     typer.echo(f"participation: {fitted.yaml}")
     if out is not None:
-        draw(out, escape_control_characters(f"{Path(trace).name} and {fitted.yaml}"), available, fitted)
+        save_fit_plot(out, escape_control_characters(f"{Path(trace).name} and {fitted.yaml}"), available, fitted)
         typer.echo(f"# picture: {out}")
 
 
@@ -196,7 +198,7 @@ def _print_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.participation.schedules.report import build_table_rows, gap_bins
+    from fedsim.participation.schedules.report import bin_participation_gaps, build_table_rows
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
@@ -209,7 +211,7 @@ def _print_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str
     for row in build_table_rows(numbers):
         table.add_row(*row)
     console.print(table, markup=False)
-    _print_bars(console, "gaps between participations", gap_bins(summary))
+    _print_bars(console, "gaps between participations", bin_participation_gaps(summary))
 
 
 def _print_bars(console: Console, title: str, bins: list[tuple[str, float]]) -> None:

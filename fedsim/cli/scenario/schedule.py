@@ -26,23 +26,23 @@ def schedule(
     --------
     fedsim schedule mine.yaml --out schedule.npz
     """
-    from fedsim.core import World
-    from fedsim.participation.devices import build_environment
+    from fedsim.core import EnvironmentInfo
+    from fedsim.participation.devices import build_process_and_clock
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.scenario import load
 
     loaded = load(scenario, set or [])
     count = rounds or loaded.rounds
-    if loaded.buffered is not None:
-        from fedsim.engine.experiment import build  # The schedule depends on the size of the model.
+    if loaded.buffered_server is not None:
+        from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
         from fedsim.participation.buffered.file import write_arrivals
 
-        arrivals = build(replace(loaded, rounds=count)).arrivals
+        arrivals = build_experiment(replace(loaded, rounds=count)).arrival_schedule
         digest = write_arrivals(out, arrivals, count)
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
     data = loaded.load_data()
-    environment = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = build_environment(loaded.participation, loaded.devices, environment)
+    environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
+    process, _ = build_process_and_clock(loaded.participation, loaded.devices, environment)
     digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")

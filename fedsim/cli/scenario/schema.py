@@ -26,10 +26,10 @@ def schema(
     --------
     fedsim schema --out schema.json
     """
-    from fedsim.scenario import load, schema_text
+    from fedsim.scenario import dump_json_schema, load
     from fedsim.scenario.plugins import list_plugin_classes
 
-    text = schema_text([] if with_ is None else list_plugin_classes(load(with_)))
+    text = dump_json_schema([] if with_ is None else list_plugin_classes(load(with_)))
     if out is None:
         typer.echo(text, nl=False)
     else:

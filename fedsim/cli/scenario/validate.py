@@ -33,19 +33,19 @@ def validate(
 
 
 def _validate_and_summarize(file: str, overrides: list[str]) -> str:
-    from fedsim.scenario import expand, load, scenario_hash, warnings
+    from fedsim.scenario import expand_sweep, find_warnings, load, scenario_hash
 
     scenario = load(file, overrides)
-    for warning in warnings(scenario):
+    for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)
     clients = (
         "clients set by the data" if scenario.num_clients is None else _format_count(scenario.num_clients, "client")
     )
     parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _format_count(scenario.rounds, "round")]
     if scenario.origin is not None and scenario.origin.search is not None:
-        parts.append(_format_count(scenario.origin.search.how.trials, "trial"))
+        parts.append(_format_count(scenario.origin.search.options.trials, "trial"))
     if scenario.sweep:
-        parts.append(_format_count(len(expand(scenario)), "run"))
+        parts.append(_format_count(len(expand_sweep(scenario)), "run"))
     return ", ".join(parts)
 
 

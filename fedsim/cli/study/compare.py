@@ -19,7 +19,13 @@ from fedsim.cli.options import (
     SetOption,
     collect_overrides,
 )
-from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
+from fedsim.cli.study.progress import (
+    exiting_on_signal,
+    print_failed_runs,
+    print_outcome,
+    print_runs_without_clients,
+    print_scenario_warnings,
+)
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import ComparedRun, Comparison
@@ -95,39 +101,41 @@ def compare(
 
     with forking.prestart_fork_server(seeds, parallel):
         from fedsim.study.personal_variants import add_personal_variants
-        from fedsim.study.strategies import read_with_strategies, with_variants
+        from fedsim.study.strategies import append_variants, load_with_strategies
 
         overrides: Sequence[str | tuple[str, Any]] = collect_overrides(set_, device)
-        entries = with_variants(scenario, strategies, variant or [], overrides)
+        entries = append_variants(scenario, strategies, variant or [], overrides)
         if personal is not None:
             entries, overrides = add_personal_variants(scenario, entries, personal, overrides)
-        loaded = read_with_strategies(scenario, entries, overrides)
+        loaded = load_with_strategies(scenario, entries, overrides)
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
-        warn(
+        print_scenario_warnings(
             loaded,
-            ["strategy", *(key for entry in variants for key in entry.says)] if variants or loaded.compare else (),
+            ["strategy", *(key for entry in variants for key in entry.overridden_keys)]
+            if variants or loaded.compare
+            else (),
         )
 
-    from fedsim.study.seeds import parse_seeds, seed_numbers
+    from fedsim.study.seeds import parse_seeds, resolve_seeds
 
-    seed_list = seed_numbers(parse_seeds(seeds), loaded.seed)
+    seed_list = resolve_seeds(parse_seeds(seeds), loaded.seed)
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     if (
         forking.count_worker_processes(
-            parallel, loaded.rounds * len(loaded.compare or ()) * len(seed_list), own=is_serial
+            parallel, loaded.rounds * len(loaded.compare or ()) * len(seed_list), trains_in_process=is_serial
         )
         > 1
     ):
-        forking.start()  # The fork server starts up while this process imports the remaining modules.
+        forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
     from fedsim.analysis.comparison import build_tables
-    from fedsim.analysis.comparison_files import FIGURE, PAGE, PICTURE, RESULT, TABLE
-    from fedsim.analysis.paper_table import CSV, MARKDOWN, TEX
-    from fedsim.analysis.tuned import CSV as TUNING
+    from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
+    from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
+    from fedsim.analysis.tuned import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
-    from fedsim.study.search.tuning import Asked
+    from fedsim.study.search.tuning import TuningRequest
 
     with exiting_on_signal():
         comparison = run_all(
@@ -137,34 +145,34 @@ def compare(
             baseline=baseline,
             target=None if target is None else parse_target(target),
             last=last,
-            tune=Asked.of(tune, tune_seeds, tune_metric),
+            tune=TuningRequest.from_options(tune, tune_seeds, tune_metric),
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,
-            tell=None if quiet else print_run,
-            say=None if quiet else partial(typer.echo, err=True),
+            on_result=None if quiet else print_run_result,
+            on_progress=None if quiet else partial(typer.echo, err=True),
         )
     for table in build_tables(comparison):
         typer.echo(f"\n{table.as_text()}")
-    names = ", ".join((TABLE, RESULT, PICTURE, PAGE, *([TUNING] if comparison.tuning is not None else [])))
-    paper_files = ", ".join((FIGURE, TEX, MARKDOWN, CSV))
+    names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *([TUNING] if comparison.tuning is not None else [])))
+    paper_files = ", ".join((PDF_FILE, TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE))
     typer.echo(f"\n{comparison.folder}/: {names}; for a paper {paper_files}; and a folder for each run")
-    for reason in comparison.anew:
+    for reason in comparison.rerun_reasons:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_remarks(comparison)
+    print_problem_runs(comparison)
     if comparison.exit_code:
         raise typer.Exit(comparison.exit_code)
 
 
-def print_remarks(comparison: Comparison) -> None:
+def print_problem_runs(comparison: Comparison) -> None:
     """Print which runs failed, had no participants, or are missing from the results database."""
-    print_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
-    print_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.entries)
-    if comparison.lost:
-        count = f"{len(comparison.lost)} of {len(comparison.entries)} runs are not in the results database"
+    print_failed_runs((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
+    print_runs_without_clients((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.entries)
+    if comparison.runs_missing_from_database:
+        count = f"{len(comparison.runs_missing_from_database)} of {len(comparison.entries)} runs are not in the results database"
         typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)
 
 
-def print_run(entry: ComparedRun) -> None:
+def print_run_result(entry: ComparedRun) -> None:
     """Print one line with a finished run's seed, strategy, status and final metrics."""
     print_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)

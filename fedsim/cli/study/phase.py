@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import exiting_on_signal, warn
+from fedsim.cli.study.progress import exiting_on_signal, print_scenario_warnings
 
 
 def phase(
@@ -68,19 +68,19 @@ def phase(
     columns, rows = parse_grid(grid)
     x_axis, y_axis = parse_axis("--x", x, columns), parse_axis("--y", y, rows)
 
+    from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
-    from fedsim.study.phase import read_family
-    from fedsim.study.seeds import parse_seeds, seed_numbers
+    from fedsim.study.seeds import parse_seeds, resolve_seeds
 
-    loaded = read_family(scenario, family, set_ or [])
+    loaded = load_phase_scenario(scenario, family, set_ or [])
     if not quiet:
-        warn(loaded, (x_axis.key, y_axis.key))
+        print_scenario_warnings(loaded, (x_axis.key, y_axis.key))
     with exiting_on_signal():
         phase_map = run_all(
             loaded,
             x_axis,
             y_axis,
-            seeds=seed_numbers(parse_seeds(seeds), loaded.seed),
+            seeds=resolve_seeds(parse_seeds(seeds), loaded.seed),
             updates=updates,
             probes=probes,
             trials=trials,
@@ -88,17 +88,19 @@ def phase(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            say=None if quiet else partial(typer.echo, err=True),
+            on_progress=None if quiet else partial(typer.echo, err=True),
         )
 
-    from fedsim.analysis.phase.files import BORDERS, FIGURE, PICTURE, TABLE
+    from fedsim.analysis.phase.files import BORDERS_FILE, CSV_FILE, PDF_FILE, PNG_FILE
 
     typer.echo(f"\n{phase_map.as_table().as_text()}")
     if phase_map.trials:
         typer.echo("\nat the borders, compared with the neighboring cell's strategy, the predicted strategy")
-        typer.echo(f"  ended nearer to the model of full participation in {phase_map.nearer}")
-        typer.echo(f"  ended with the lower test loss in {phase_map.lower}")
-    typer.echo(f"\n{phase_map.folder}/: {', '.join((TABLE, BORDERS, PICTURE, FIGURE))}, and a folder for each run")
+        typer.echo(f"  ended nearer to the model of full participation in {phase_map.confirmed_by_distance}")
+        typer.echo(f"  ended with the lower test loss in {phase_map.confirmed_by_loss}")
+    typer.echo(
+        f"\n{phase_map.folder}/: {', '.join((CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE))}, and a folder for each run"
+    )
     for run in phase_map.failed:
         typer.echo(f"{run.folder.name}: {run.status}: {run.error}", err=True)
     if phase_map.exit_code:

@@ -9,7 +9,7 @@ import typer
 from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
-    from fedsim.scenario import Sourced
+    from fedsim.scenario import ValueWithSource
     from fedsim.study.plan import RunEstimate, TrialTimings
 
 
@@ -37,11 +37,11 @@ def plan(
     estimate = estimate_run(loaded, probe_rounds=probe_rounds)
     sections = (_format_settings, _describe_cohorts, _format_requirements, _describe_time_estimate)
     typer.echo("\n\n".join("\n".join(describe(estimate)) for describe in sections))
-    estimate.check()
+    estimate.check_capacity()
 
 
 def _format_settings(estimate: RunEstimate) -> list[str]:
-    rows = [(key, _format_value(setting.value), _format_source(setting)) for key, setting in estimate.values.items()]
+    rows = [(key, _format_value(setting.value), _format_source(setting)) for key, setting in estimate.settings.items()]
     key_width, value_width = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
     return ["values", *(f"  {key:<{key_width}}  {value:<{value_width}}  {source}" for key, value, source in rows)]
 
@@ -53,19 +53,17 @@ def _format_value(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-def _format_source(setting: Sourced) -> str:
-    if setting.place is not None and setting.source in ("file", "base"):
-        return f"{setting.place.file}:{setting.place.line}"
+def _format_source(setting: ValueWithSource) -> str:
+    if setting.location is not None and setting.source in ("file", "base"):
+        return f"{setting.location.file}:{setting.location.line}"
     return setting.source
 
 
 def _describe_cohorts(estimate: RunEstimate) -> list[str]:
     cohorts = estimate.cohorts
-    observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.rounds:,} rounds"
-    sample_note = "" if cohorts.exact else f", as in the first {cohorts.rounds:,} rounds"
-    empty = (
-        f"P(empty) {cohorts.empty:.3g}{sample_note}; about {cohorts.empty * estimate.scenario.rounds:,.3g} empty rounds"
-    )
+    observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.sampled_rounds:,} rounds"
+    sample_note = "" if cohorts.is_exact else f", as in the first {cohorts.sampled_rounds:,} rounds"
+    empty = f"P(empty) {cohorts.empty_probability:.3g}{sample_note}; about {cohorts.empty_probability * estimate.scenario.rounds:,.3g} empty rounds"
     return [
         f"cohort  {cohorts.expected:,.4g} of {estimate.num_clients:,} clients expected, {observed}",
         f"        {empty} of {estimate.scenario.rounds:,}",
@@ -75,11 +73,11 @@ def _describe_cohorts(estimate: RunEstimate) -> list[str]:
 def _format_requirements(estimate: RunEstimate) -> list[str]:
     from fedsim.engine.run.capacity import format_bytes
 
-    rows = [(need.name, format_bytes(need.count), need.place, need.note) for need in estimate.needs]
+    rows = [(need.name, format_bytes(need.nbytes), need.resource, need.note) for need in estimate.requirements]
     width = max(len(row[0]) for row in rows)
     lines = [f"memory  ({estimate.num_parameters:,} parameters; in addition to what this process already uses)"]
     lines += [f"  {name:<{width}}  {size:>10}  {resource:<12}  {note}" for name, size, resource, note in rows]
-    for resource, free in estimate.free.items():
+    for resource, free in estimate.free_bytes.items():
         lines.append(
             f"  {'total ' + resource:<{width}}  {format_bytes(estimate.get_required_bytes(resource)):>10}"
             f"  of {format_bytes(free)} free"
@@ -88,10 +86,10 @@ def _format_requirements(estimate: RunEstimate) -> list[str]:
 
 
 def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
-    speed = estimate.speed
+    speed = estimate.timings
     if speed is None or estimate.total_s is None:
         return ["time    not estimated: no rounds were run"]
-    rounds = f"{estimate.scenario.rounds:,} rounds, {estimate.evaluations:,} evaluations"
+    rounds = f"{estimate.scenario.rounds:,} rounds, {estimate.num_evaluations:,} evaluations"
     return [
         f"time    {_format_duration(speed.round_s)} per round {_describe_speed_range(speed)}",
         f"        {_format_duration(estimate.total_s)} in total: {rounds}",

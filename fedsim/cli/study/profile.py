@@ -12,7 +12,7 @@ from fedsim.cli.options import ScenarioArgument, SetOption, create_console
 if TYPE_CHECKING:
     from fedsim.study.profiling.profile import Profile
 
-PICTURE = "profile.png"
+PNG_FILE = "profile.png"
 
 
 def profile(
@@ -34,26 +34,26 @@ def profile(
 
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
 
-    from fedsim.study.profiling.flame import draw
+    from fedsim.study.profiling.flame import draw_timeline
     from fedsim.study.profiling.profile import profile_run
     from fedsim.system.terminal import escape_control_characters
 
     if out is not None:
         timings = profile_run(loaded, out)
-        draw(replace(timings, name=escape_control_characters(timings.name)), out / PICTURE)
+        draw_timeline(replace(timings, name=escape_control_characters(timings.name)), out / PNG_FILE)
     else:
         with tempfile.TemporaryDirectory() as folder:
             timings = profile_run(loaded, Path(folder) / "run")
     _print_profile(timings)
     if out is not None:
-        typer.echo(f"\npicture of the median round: {out / PICTURE}")
+        typer.echo(f"\npicture of the median round: {out / PNG_FILE}")
 
 
 def _print_profile(timings: Profile) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.study.profiling.profile import MEANING, PHASES
+    from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
@@ -62,19 +62,21 @@ def _print_profile(timings: Profile) -> None:
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
     )
     shown = [
-        phase for phase in PHASES if any(timings.compute_mean_seconds(process, phase) > 0 for process in timings.actors)
+        phase
+        for phase in PHASES
+        if any(timings.compute_mean_seconds(process, phase) > 0 for process in timings.process_names)
     ]
     table.add_column("", no_wrap=True)
     for phase in (*shown, "sum"):
         table.add_column(phase, justify="right", no_wrap=True)
-    for process in timings.actors:
+    for process in timings.process_names:
         spent = [timings.compute_mean_seconds(process, phase) for phase in shown]
         table.add_row(
             process, *(f"{1e3 * seconds:.3f}" if seconds else "-" for seconds in spent), f"{1e3 * sum(spent):.3f}"
         )
     console.print(table, markup=False)
-    console.print(f"\ntraining: {timings.training}", markup=False)
+    console.print(f"\ntraining: {timings.training_description}", markup=False)
     for phase in shown:
-        console.print(f"{phase:>10}  {MEANING[phase]}", markup=False)
-    if "evaluate" not in shown and "driver" in timings.actors:
+        console.print(f"{phase:>10}  {PHASE_DESCRIPTIONS[phase]}", markup=False)
+    if "evaluate" not in shown and "driver" in timings.process_names:
         console.print(f"{'evaluate':>10}  ran in a background thread and is not included above", markup=False)

@@ -29,8 +29,8 @@ def print_outcome(label: str, outcome: RunResult) -> None:
     """Print a run's label, status and final metrics on one line."""
     from fedsim.metrics.registry import get_display_name
 
-    final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.headlines.items())
-    reused_note = " (finished before)" if outcome.recognised else ""
+    final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.main_metrics.items())
+    reused_note = " (finished before)" if outcome.was_reused else ""
     typer.echo(f"{label}  {outcome.status}{reused_note}  {final}".rstrip())
 
 
@@ -44,22 +44,22 @@ WARNING_DEPENDENCIES = {
 """For each scenario section, the other sections that its warnings depend on."""
 
 
-def warn(scenario: Scenario, axes: Iterable[str] = ()) -> None:
+def print_scenario_warnings(scenario: Scenario, axes: Iterable[str] = ()) -> None:
     """Print the configuration warnings for the scenario of a comparison or sweep, as `fedsim run` does.
 
     `axes` are the dotted keys that the study varies. Warnings that depend on their sections are skipped, because the
     values are not final.
     """
-    from fedsim.scenario import warnings
+    from fedsim.scenario import find_warnings
 
     changed = {key.partition(".")[0] for key in axes}
-    for warning in warnings(scenario):
+    for warning in find_warnings(scenario):
         section = warning.key.partition(".")[0]
         if not changed & {section, *WARNING_DEPENDENCIES.get(section, ())}:
             typer.echo(str(warning), err=True)
 
 
-def print_empty(results: Iterable[tuple[str, RunResult | None]]) -> None:
+def print_runs_without_clients(results: Iterable[tuple[str, RunResult | None]]) -> None:
     """Print the runs that had no participants, with the reason. Their metrics describe the initial model."""
     labels_by_reason: dict[str, list[str]] = {}
     for label, outcome in results:
@@ -70,7 +70,7 @@ def print_empty(results: Iterable[tuple[str, RunResult | None]]) -> None:
         typer.echo(f"{runs[0]}{others}: {reason}", err=True)
 
 
-def print_failed(failed: Iterable[tuple[str, RunResult]]) -> None:
+def print_failed_runs(failed: Iterable[tuple[str, RunResult]]) -> None:
     """Print the error of each failed run."""
     for label, outcome in failed:
         typer.echo(f"{label}: {outcome.status}: {outcome.error}", err=True)

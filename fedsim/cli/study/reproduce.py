@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_overrides
-from fedsim.cli.study.progress import exiting_on_signal, warn
+from fedsim.cli.study.progress import exiting_on_signal, print_scenario_warnings
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import CardResult
@@ -54,14 +54,14 @@ def reproduce(
 
     if card is None:
         raise ScenarioError("no card given; `fedsim reproduce --list` shows the available cards")
-    from fedsim.analysis.cards.files import FIGURE, PAGE, PICTURE, RESULT
-    from fedsim.cli.study.compare import print_remarks, print_run
+    from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE
+    from fedsim.cli.study.compare import print_problem_runs, print_run_result
     from fedsim.study.reproduce import read_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
-        warn(read_card(card, collect_overrides(set_, device), quick=quick))
+        print_scenario_warnings(read_card(card, collect_overrides(set_, device), quick=quick))
     with exiting_on_signal():
         result = run(
             card,
@@ -71,32 +71,34 @@ def reproduce(
             out=out,
             overwrite=overwrite,
             parallel=parallel,
-            tell=None if quiet else print_run,
-            say=None if quiet else partial(typer.echo, err=True),
+            on_result=None if quiet else print_run_result,
+            on_progress=None if quiet else partial(typer.echo, err=True),
         )
     if not quiet:
         for table in result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
     _print_verdicts(result)
-    typer.echo(f"\n{result.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and the files of `fedsim compare`")
-    print_remarks(result.found)
+    typer.echo(
+        f"\n{result.comparison.folder}/: {JSON_FILE}, {HTML_FILE}, {PNG_FILE}, {SVG_FILE}, and the files of `fedsim compare`"
+    )
+    print_problem_runs(result.comparison)
 
 
 def _print_verdicts(result: CardResult) -> None:
     form = ", quick version" if result.quick else ""
     typer.echo(f"\n{result.name}{form}: {result.card.title}")
     width = max(len(tested.verdict_text) for tested in result.claim_results)
-    for tested, row in zip(result.claim_results, result.claims.rows, strict=True):
+    for tested, row in zip(result.claim_results, result.claims_table.rows, strict=True):
         typer.echo(f"  {tested.verdict_text:<{width}}  {tested.claim.says}")
         typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seeds")
 
 
 def _print_cards() -> None:
-    from fedsim.study.reproduce import list_builtin_cards, read_about
+    from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
     typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs a short version.")
     for name, path in list_builtin_cards().items():
-        card, dataset = read_about(path)
+        card, dataset = read_card_section(path)
         assert card is not None, f"{name}: the built-in card is invalid"
         data = f"{dataset}{' (you provide the files)' if card.files else ''}"
         hours = f"full {card.hours.full:g} h, quick {60 * card.hours.quick:.2g} min"

@@ -17,7 +17,13 @@ from fedsim.cli.options import (
     SetOption,
     collect_overrides,
 )
-from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
+from fedsim.cli.study.progress import (
+    exiting_on_signal,
+    print_failed_runs,
+    print_outcome,
+    print_runs_without_clients,
+    print_scenario_warnings,
+)
 
 if TYPE_CHECKING:
     from fedsim.analysis.tables import TextTable
@@ -44,13 +50,13 @@ def sweep(
     fedsim sweep mine.yaml --set "sweep={client.lr: [0.03, 0.1], seed: [1, 2]}" --set rounds=20
     """
     from fedsim.scenario import load
-    from fedsim.study.sweep import TABLE
+    from fedsim.study.sweep import CSV_FILE
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:
         loaded = load(scenario, collect_overrides(set_, device))
         search = loaded.origin.search if loaded.origin is not None else None
-        warn(loaded, [*(loaded.sweep or ()), *(search.axes if search is not None else ())])
+        print_scenario_warnings(loaded, [*(loaded.sweep or ()), *(search.search_space if search is not None else ())])
     with exiting_on_signal():
         result = run_all(
             scenario,
@@ -59,16 +65,16 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            tell=None if quiet else _print_point,
-            say=None if quiet else partial(typer.echo, err=True),
+            on_result=None if quiet else _print_point,
+            on_progress=None if quiet else partial(typer.echo, err=True),
         )
-    if result.judge is not None:
+    if result.scorer is not None:
         typer.echo(f"\n{_describe_best_trial(result)}")
-    typer.echo(f"\n{_build_table(result).as_text()}\n\n{result.folder}/: {TABLE}, and a folder for each run")
-    for reason in result.anew:
+    typer.echo(f"\n{_build_table(result).as_text()}\n\n{result.folder}/: {CSV_FILE}, and a folder for each run")
+    for reason in result.rerun_reasons:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_failed((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
-    print_empty((point.settings_text, point.outcome) for point in result.points)
+    print_failed_runs((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
+    print_runs_without_clients((point.settings_text, point.outcome) for point in result.points)
     if result.exit_code:
         raise typer.Exit(result.exit_code)
 
@@ -82,33 +88,33 @@ def _describe_best_trial(result: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
     from fedsim.analysis.tables import format_settings
 
-    assert result.judge is not None, "called only after a search"
-    number, statuses = result.judge.best_trial, [score.status for score in result.judge.trials.values()]
+    assert result.scorer is not None, "called only after a search"
+    number, statuses = result.scorer.best_trial, [score.status for score in result.scorer.trials.values()]
     counts = ", ".join(f"{statuses.count(status)} {status}" for status in dict.fromkeys(statuses))
     if number is None or result.best is None:
         return f"no trial finished ({counts})"
-    settings, value = format_settings(result.best), result.judge.trials[number].value
-    return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.judge.metric} {value:.4g}"
+    settings, value = format_settings(result.best), result.scorer.trials[number].value
+    return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
 
 
 def _build_table(result: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.tables import TextTable, format_axis_value, format_number, format_with_interval
-    from fedsim.metrics.registry import HEADLINES, get_display_name
+    from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 
     personal = (point.outcome.personal_metric for point in result.points if point.outcome is not None)
-    main = [*dict.fromkeys(filter(None, personal)), *HEADLINES]
+    main = [*dict.fromkeys(filter(None, personal)), *MAIN_METRICS]
     axes = list(result.points[0].values)
-    trial_column = ("ended",) if result.judge is not None else ()
+    trial_column = ("ended",) if result.scorer is not None else ()
     seeds = len({point.values["seed"] for point in result.points if "seed" in point.values})
     if seeds > 1:
-        groups = result.over_seeds()
+        groups = result.average_over_seeds()
         others = [axis for axis in axes if axis != "seed"]
         names = [name for name in main if any(name in means for _, _, means in groups)]
         rows = [
             (
                 *(format_axis_value(values[axis]) for axis in others),
-                *(result.ended(values["trial"]) for _ in trial_column),
+                *(result.get_trial_status(values["trial"]) for _ in trial_column),
                 f"{succeeded}/{seeds}",
                 *(format_with_interval(means[n]) if n in means else "–" for n in names),
             )
@@ -119,12 +125,12 @@ def _build_table(result: Sweep) -> TextTable:
             (*others, *trial_column, "runs", *map(get_display_name, names)),
             tuple(rows),
         )
-    finals = [point.outcome.headlines if point.outcome is not None else {} for point in result.points]
+    finals = [point.outcome.main_metrics if point.outcome is not None else {} for point in result.points]
     names = [name for name in main if any(name in final for final in finals)]
     rows = [
         (
             *(format_axis_value(point.values[axis]) for axis in axes),
-            *(result.ended(point.values["trial"]) for _ in trial_column),
+            *(result.get_trial_status(point.values["trial"]) for _ in trial_column),
             point.outcome.status if point.outcome is not None else "not run",
             *(format_number(final.get(name, nan), ".4g") for name in names),
         )

@@ -24,7 +24,7 @@ def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
         _accepted.reset(token)
 
 
-def is_accepted() -> bool:
+def is_stored_input() -> bool:
     """Return whether the scenario being read belongs to a run that has already started, so newer checks are off."""
     return _accepted.get()
 

@@ -11,7 +11,7 @@ from pkgutil import iter_modules
 from typing import Any
 
 
-def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]]:
+def discover_config_classes(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]]:
     """Return a package's config classes by name.
 
     A config class is a dataclass whose field `key` defaults to the name of its module. For example,
@@ -35,7 +35,7 @@ def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]
     return dict(sorted(classes.items()))
 
 
-def lazy_catalogue(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
+def create_lazy_catalog(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
     """Return a function that imports `package` on first use and returns its config classes by name.
 
     This lets an interface in `core` have an option whose choices are defined in a higher layer.
@@ -43,6 +43,6 @@ def lazy_catalogue(package: str, key: str) -> Callable[[], Mapping[str, type[Any
 
     @cache
     def catalogue() -> Mapping[str, type[Any]]:
-        return discover(package, import_module(package).__path__, key)
+        return discover_config_classes(package, import_module(package).__path__, key)
 
     return catalogue

@@ -24,26 +24,26 @@ from fedsim.core.config.annotations import get_item_type
 from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
-Signature = tuple[int, int, int, int]
+FileSignature = tuple[int, int, int, int]
 """A file's size, mtime and ctime (ns), and inode. If these are unchanged, its content is assumed to be unchanged."""
 
 SETTLED_NS = 2_000_000_000
 """File timestamps can be as coarse as two seconds, so a file younger than this may change without a new timestamp."""
 ATTEMPTS = 3
-TREE = "/"
+FOLDER_SUFFIX = "/"
 """The suffix that marks an input's role (its key in `inputs`) as a whole folder with all files below it."""
-DOWNLOADED = "downloaded:"
+DOWNLOAD_PREFIX = "downloaded:"
 """The prefix that marks an input's role (its key in `inputs`) as a file that every machine downloads itself."""
 
 
 @dataclass(frozen=True)
-class Reads:
+class InputPathMarker:
     """Marks a string field as an input path. With `or_name`, the value may instead be a name that is not a file."""
 
     or_name: bool = False
 
 
-InputPath = Annotated[str, Reads()]
+InputPath = Annotated[str, InputPathMarker()]
 """A file or folder that a run reads; relative paths start at the scenario's folder."""
 
 
@@ -75,20 +75,20 @@ class HashedInput:
     role: str
     path: str
     sha256: str
-    signature: Signature | None = field(default=None, compare=False)
+    signature: FileSignature | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
         return f"{'.'.join(self.key)}: {self.path}"
 
     @property
-    def is_tree(self) -> bool:
+    def is_folder(self) -> bool:
         """Whether this input is a whole folder rather than a single file."""
-        return self.role.endswith(TREE)
+        return self.role.endswith(FOLDER_SUFFIX)
 
     @property
     def is_copied(self) -> bool:
         """Whether this input is copied to other machines and to cloud storage. Folders and downloads are not."""
-        return not self.is_tree and not self.role.startswith(DOWNLOADED)
+        return not self.is_folder and not self.role.startswith(DOWNLOAD_PREFIX)
 
 
 _transfer: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
@@ -116,10 +116,10 @@ def resolve_local_path(path: str | os.PathLike[str]) -> str:
     return copy if os.path.exists(copy) else text
 
 
-def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") -> Path:
+def resolve_path(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") -> Path:
     """Resolve a path: expand `~`, and interpret a relative path from `folder`.
 
-    >>> str(place_of("a/b.csv", "/data")), str(place_of("/b.csv", "/data"))
+    >>> str(resolve_path("a/b.csv", "/data")), str(resolve_path("/b.csv", "/data"))
     ('/data/a/b.csv', '/b.csv')
     """
     text, transfer = os.fspath(path), _transfer.get()
@@ -128,7 +128,7 @@ def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") 
     return Path(resolve_local_path(Path(folder, os.path.expanduser(text))))
 
 
-def get_input_marker(annotation: Any) -> Reads | None:
+def get_input_marker(annotation: Any) -> InputPathMarker | None:
     """Return the marker that declares a type to be the path of an input file, or None. `Path` counts as marked.
 
     >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
@@ -137,10 +137,10 @@ def get_input_marker(annotation: Any) -> Reads | None:
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
-        return next((mark for mark in marks if isinstance(mark, Reads)), None) or get_input_marker(inner)
+        return next((mark for mark in marks if isinstance(mark, InputPathMarker)), None) or get_input_marker(inner)
     if origin in (Union, UnionType):
         return next((mark for mark in map(get_input_marker, get_args(annotation)) if mark is not None), None)
-    return Reads() if annotation is Path else None
+    return InputPathMarker() if annotation is Path else None
 
 
 @cache_per_class
@@ -175,30 +175,35 @@ def iterate_input_files(
                 yield from iterate_input_files(
                     value, folder, (*key, str(number)), get_item_type(annotation, str(number))
                 )
-    elif isinstance(resolved := placed(config, annotation, folder), Path):
+    elif isinstance(resolved := resolve_input_paths(config, annotation, folder), Path):
         yield InputFile(key, "", resolved)
 
 
-def placed(value: Any, annotation: Any, folder: str) -> Any:
+def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
     """Return a value with its input paths resolved, including those inside lists, mappings and configs.
 
-    >>> placed(["a.csv", 1], list[InputPath | int], "/data")
+    >>> resolve_input_paths(["a.csv", 1], list[InputPath | int], "/data")
     [PosixPath('/data/a.csv'), 1]
     """
     if not _may_hold_paths(annotation):
         return value
     if isinstance(value, str | Path):
-        mark, path = get_input_marker(annotation), place_of(value, folder)
+        mark, path = get_input_marker(annotation), resolve_path(value, folder)
         return value if mark is None or (mark.or_name and not path.is_file()) else path
     if isinstance(value, Mapping):
-        return {name: placed(inner, get_item_type(annotation, name), folder) for name, inner in value.items()}
+        return {
+            name: resolve_input_paths(inner, get_item_type(annotation, name), folder) for name, inner in value.items()
+        }
     if isinstance(value, list | tuple):
-        return type(value)(placed(item, get_item_type(annotation, str(k)), folder) for k, item in enumerate(value))
+        return type(value)(
+            resolve_input_paths(item, get_item_type(annotation, str(k)), folder) for k, item in enumerate(value)
+        )
     if is_dataclass(value) and not isinstance(value, type):
         types = {f.name: get_field_types(type(value))[f.name] for f in fields(value) if f.init}
         path_fields = {name: kind for name, kind in types.items() if _may_hold_paths(kind)}
         return replace(
-            value, **{name: placed(getattr(value, name), kind, folder) for name, kind in path_fields.items()}
+            value,
+            **{name: resolve_input_paths(getattr(value, name), kind, folder) for name, kind in path_fields.items()},
         )
     return value
 
@@ -221,7 +226,10 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
     path, transfer = os.path.abspath(file.path), _transfer.get()
     if transfer is not None:  # record the path that the file has on the original machine
         path = path.removeprefix(transfer[0])
-    local_path, read = resolve_local_path(path), _read_folder_signature if file.role.endswith(TREE) else read_signature
+    local_path, read = (
+        resolve_local_path(path),
+        _read_folder_signature if file.role.endswith(FOLDER_SUFFIX) else read_signature,
+    )
     try:
         for _ in range(ATTEMPTS):
             signature = read(local_path)
@@ -239,7 +247,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
     raise ScenarioError(f"{'.'.join(file.key)}: {path} is being written; try again when it is complete")
 
 
-def read_signature(path: str) -> Signature:
+def read_signature(path: str) -> FileSignature:
     """Return a file's size, modification and change times, and inode. Raise OSError if it is not a regular file."""
     stat = os.stat(path)
     if not S_ISREG(stat.st_mode):
@@ -260,7 +268,7 @@ def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
             yield prefix + name
 
 
-def _read_folder_signature(folder: str) -> Signature:
+def _read_folder_signature(folder: str) -> FileSignature:
     """Return the total size and the latest timestamps of the files below a folder, and a hash of all their stats."""
     size = changed = touched = 0
     hasher = sha256()
@@ -274,11 +282,11 @@ def _read_folder_signature(folder: str) -> Signature:
     return size, changed, touched, int.from_bytes(hasher.digest()[:6])
 
 
-def _has_reliable_timestamps(signature: Signature) -> bool:
+def _has_reliable_timestamps(signature: FileSignature) -> bool:
     return time.time_ns() - max(signature[1], signature[2]) > SETTLED_NS
 
 
-def _hash_path(path: str, signature: Signature) -> str:
+def _hash_path(path: str, signature: FileSignature) -> str:
     if os.path.isdir(path):
         hasher = sha256()
         for name in iterate_files(path):

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-LATER: Mapping[str, Any] = MappingProxyType({"later": True})
+ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
 """Marks a key that was added to a config class after its release: `field(default=..., metadata=LATER)`.
 
 At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
@@ -17,7 +17,7 @@ keep their identity. The default must give the behavior that the class had witho
 """
 
 
-def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
+def serialize_config_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
     """Convert a config object to nested dicts, lists and scalars.
 
     `later=False` omits keys that were added after a release and have their default value. `preset=False` omits values
@@ -26,18 +26,18 @@ def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
     if is_dataclass(value) and not isinstance(value, type):
         fields_by_name = {f.name: f for f in fields(value)}
         return {
-            name: plain_value(inner, later=later, preset=preset)
-            for name, inner in options(value, preset=preset).items()
+            name: serialize_config_value(inner, later=later, preset=preset)
+            for name, inner in get_config_options(value, preset=preset).items()
             if later or not _is_new_key_at_default(fields_by_name[name], inner)
         }
     if isinstance(value, Mapping):
-        return {key: plain_value(inner, later=later, preset=preset) for key, inner in value.items()}
+        return {key: serialize_config_value(inner, later=later, preset=preset) for key, inner in value.items()}
     if isinstance(value, tuple | list):
-        return [plain_value(inner, later=later, preset=preset) for inner in value]
+        return [serialize_config_value(inner, later=later, preset=preset) for inner in value]
     return str(value) if isinstance(value, Path) else value
 
 
-def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
+def get_config_options(config: Any, *, preset: bool = False) -> dict[str, Any]:
     """Return a config's options by key. Values implied by its preset are included only with `preset=True`.
 
     >>> from dataclasses import dataclass
@@ -46,7 +46,7 @@ def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
     ...     preset: str = "fast"
     ...     lr: float = 0.5
     ...     preset_values = {"lr": 0.5}
-    >>> options(Sgd()), options(Sgd(lr=0.1)), options(Sgd(), preset=True)
+    >>> get_config_options(Sgd()), get_config_options(Sgd(lr=0.1)), get_config_options(Sgd(), preset=True)
     ({'preset': 'fast'}, {'preset': 'fast', 'lr': 0.1}, {'preset': 'fast', 'lr': 0.5})
     """
     implied = {} if preset else getattr(config, "preset_values", {})
@@ -67,10 +67,10 @@ def format_short_value(value: Any) -> str:
     if isinstance(value, tuple) and len(value) > 4:
         return f"[{len(value)} values]"
     name = getattr(value, "kind", getattr(value, "name", None))
-    return name if isinstance(name, str) else str(plain_value(value))
+    return name if isinstance(name, str) else str(serialize_config_value(value))
 
 
-def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
+def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
     """Return whether a config equals the plain values that were stored of it, possibly by an earlier release.
 
     A key that `stored` lacks did not exist yet, so it must be at its default. `ignore` lists top-level keys to skip.
@@ -80,24 +80,26 @@ def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> boo
     ... class Optimizer:
     ...     lr: float
     ...     momentum: float = 0.0
-    >>> matches_stored(Optimizer(0.1), {"lr": 0.1}), matches_stored(Optimizer(0.1, 0.9), {"lr": 0.1})
+    >>> matches_stored_config(Optimizer(0.1), {"lr": 0.1}), matches_stored_config(Optimizer(0.1, 0.9), {"lr": 0.1})
     (True, False)
     """
     if is_dataclass(value) and not isinstance(value, type):
         if not isinstance(stored, Mapping):
             return False
-        fields_by_name, values = {f.name: f for f in fields(value)}, options(value, preset=True)
+        fields_by_name, values = {f.name: f for f in fields(value)}, get_config_options(value, preset=True)
         return stored.keys() <= values.keys() and all(
-            matches_stored(inner, stored[name]) if name in stored else inner == _get_field_default(fields_by_name[name])
+            matches_stored_config(inner, stored[name])
+            if name in stored
+            else inner == _get_field_default(fields_by_name[name])
             for name, inner in values.items()
             if name not in ignore
         )
     if isinstance(value, Mapping):
         same_keys = isinstance(stored, Mapping) and stored.keys() == set(map(str, value))
-        return same_keys and all(matches_stored(inner, stored[str(key)]) for key, inner in value.items())
+        return same_keys and all(matches_stored_config(inner, stored[str(key)]) for key, inner in value.items())
     if isinstance(value, tuple | list):
-        return isinstance(stored, list) and len(stored) == len(value) and all(map(matches_stored, value, stored))
-    return bool(plain_value(value) == stored) or repr(value) == repr(stored)  # NaN does not equal itself.
+        return isinstance(stored, list) and len(stored) == len(value) and all(map(matches_stored_config, value, stored))
+    return bool(serialize_config_value(value) == stored) or repr(value) == repr(stored)  # NaN does not equal itself.
 
 
 def _get_field_default(field: Field[Any]) -> Any:

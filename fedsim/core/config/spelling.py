@@ -16,19 +16,19 @@ ALIASES = {"normalize": "normalise"}
 T = TypeVar("T", bound=type)
 
 
-def field_name(key: str, fields: Container[str]) -> str:
+def resolve_field_name(key: str, fields: Container[str]) -> str:
     """Return the config field for a key, resolving alternative spellings. A field with exactly that name wins.
 
-    >>> field_name("normalize", ["normalise"]), field_name("normalize", ["normalise", "normalize"])
+    >>> resolve_field_name("normalize", ["normalise"]), resolve_field_name("normalize", ["normalise", "normalize"])
     ('normalise', 'normalize')
     """
     return ALIASES[key] if key in ALIASES and key not in fields and ALIASES[key] in fields else key
 
 
-def respell(text: str) -> str:
+def replace_key_aliases(text: str) -> str:
     """Replace the alternative spellings among the keys in a dotted key or a strategy label.
 
-    >>> respell("data.normalize.mean"), respell("fedavg:normalize=population")
+    >>> replace_key_aliases("data.normalize.mean"), replace_key_aliases("fedavg:normalize=population")
     ('data.normalise.mean', 'fedavg:normalise=population')
     """
     return re.sub(r"(?<=[.:])\w+", lambda match: ALIASES.get(match[0], match[0]), text)
@@ -41,7 +41,7 @@ def accept_aliases(cls: T) -> T:
     @wraps(original)
     def init(self: Any, **options: Any) -> None:
         for alias in ALIASES.keys() & options.keys():
-            name = field_name(alias, fields)
+            name = resolve_field_name(alias, fields)
             if name != alias and name in options:
                 raise TypeError(f"{cls.__name__}() got both {alias} and {name}, which are the same option")
             options[name] = options.pop(alias)

@@ -23,13 +23,13 @@ class Tagged:
         assert isinstance(tag, str), f"{cls.__name__}.{self.key} needs a default"
         return tag
 
-    def members(self, union: Any) -> dict[str, type]:
+    def get_members(self, union: Any) -> dict[str, type]:
         """Return the config classes of a union, by the names that select them in a scenario."""
         return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
         """Return a tagged-union core schema, so that validation errors refer only to the selected member."""
-        choices = {tag: handler.generate_schema(cls) for tag, cls in self.members(source).items()}
+        choices = {tag: handler.generate_schema(cls) for tag, cls in self.get_members(source).items()}
         return {"type": "tagged-union", "discriminator": self.key, "choices": choices}
 
 
@@ -42,12 +42,12 @@ class OneOf(Tagged):
     package. A bare name is short for the mapping `{key: name}`.
     """
 
-    catalogue: Callable[[], Mapping[str, type]]
+    get_catalog: Callable[[], Mapping[str, type]]
     extension_point: object = None
     """The extension point that accepts plugins here, or its name `package.module:NAME`, imported on first use."""
-    spelled: Callable[[str], Mapping[str, Any]] | None = None
+    expand_shorthand: Callable[[str], Mapping[str, Any]] | None = None
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
-    def members(self, union: Any) -> dict[str, type]:
+    def get_members(self, union: Any) -> dict[str, type]:
         """Return the built-in config classes that the field accepts, by name."""
-        return dict(self.catalogue())
+        return dict(self.get_catalog())

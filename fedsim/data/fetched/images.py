@@ -8,15 +8,15 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DownloadedDataset
-from fedsim.data.images.idx import IdxFiles
+from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.normalise import Normalise
+from fedsim.data.reading.normalise import Normalization
 
 
 @dataclass(frozen=True, kw_only=True)
-class FetchedImages(DownloadedDataset, IdxFiles):
+class DownloadedImages(DownloadedDataset, IdxDataset):
     """The base class of downloadable image datasets in MNIST's IDX format. A subclass sets `dataset` to its name."""
 
     dataset: str
@@ -24,13 +24,13 @@ class FetchedImages(DownloadedDataset, IdxFiles):
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    key: ClassVar[str] = "dataset"
+    error_key: ClassVar[str] = "dataset"
 
-    def place(self, folder: str) -> Path:
+    def find_folder(self, folder: str) -> Path:
         """Return the dataset's folder in the download cache. The scenario's `folder` is ignored."""
         return self._require_download().folder

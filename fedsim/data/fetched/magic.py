@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from fedsim.data.fetched.tables import FetchedTable
+from fedsim.data.fetched.tables import DownloadedTable
 
 
 @dataclass(frozen=True, kw_only=True)
-class Magic(FetchedTable):
+class Magic(DownloadedTable):
     """The MAGIC gamma telescope dataset: 19,020 events with 10 features each, labeled gamma or hadron.
 
     The table comes from the KEEL repository.
@@ -18,4 +18,4 @@ class Magic(FetchedTable):
     """
 
     dataset: Literal["magic"] = "magic"
-    rows: ClassVar[int] = 19_020
+    num_rows: ClassVar[int] = 19_020

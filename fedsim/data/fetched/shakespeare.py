@@ -11,12 +11,12 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.files import read
+from fedsim.data.reading.files import read_file_bytes
 from fedsim.data.reading.roles import collect_speeches
-from fedsim.data.reading.windows import Windows, encode_characters
+from fedsim.data.reading.windows import WindowSplitter, encode_characters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +41,7 @@ class Shakespeare(DownloadedDataset):
     """The fraction at the end of each role's text that is held out as the global test set. No window crosses the
     split."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the shortest role is too short for one training window."""
         train = self.min_characters - int(self.min_characters * self.test_fraction)
         if train <= self.window:
@@ -67,10 +67,10 @@ class Shakespeare(DownloadedDataset):
                 available = f"{len(parts)} roles have at least {self.min_characters} characters"
                 raise ScenarioError(f"data.clients: {self.clients} given, but only {available}")
             # Sorting keeps the roles in their order.
-            chosen = np.sort(stream(seed, "data.clients").permutation(len(parts))[: self.clients])
+            chosen = np.sort(create_generator(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]
-        windows = Windows(self.window, self.stride or self.window, self.test_fraction)
-        return windows.cut(parts, vocabulary_size, "shakespeare")
+        windows = WindowSplitter(self.window, self.stride or self.window, self.test_fraction)
+        return windows.build_client_data(parts, vocabulary_size, "shakespeare")
 
     def _find_play_files(self) -> dict[str, Path]:
         source = self._require_download()
@@ -78,4 +78,4 @@ class Shakespeare(DownloadedDataset):
 
 
 def _read_text(path: Path) -> str:
-    return read(path).decode("latin-1").replace("\r\n", "\n")
+    return read_file_bytes(path).decode("latin-1").replace("\r\n", "\n")

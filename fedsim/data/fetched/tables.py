@@ -13,14 +13,14 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.data.config import DownloadedDataset
-from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.files import read
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.files import read_file_bytes
+from fedsim.data.reading.normalise import Normalization, normalize_data
 
 
 @dataclass(frozen=True, kw_only=True)
-class FetchedTable(DownloadedDataset):
+class DownloadedTable(DownloadedDataset):
     """The base class of downloadable tabular datasets. A subclass sets the dataset's name and its number of rows."""
 
     dataset: str
@@ -30,17 +30,17 @@ class FetchedTable(DownloadedDataset):
     """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the rows that is held out as the global test set, stratified by class."""
-    normalise: Normalise = None
+    normalise: Normalization = None
     """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
     training set. The default leaves the features unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    rows: ClassVar[int]
+    num_rows: ClassVar[int]
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if there are too few rows for the clients."""
-        train = self.rows - int(self.rows * self.test_fraction)
-        needed = self.clients * self.partition.least
+        train = self.num_rows - int(self.num_rows * self.test_fraction)
+        needed = self.clients * self.partition.required_examples_per_client
         if needed > train:
             yield (
                 "clients",
@@ -57,8 +57,8 @@ class FetchedTable(DownloadedDataset):
         x = np.concatenate([_encode_column(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
-        train = hold_out(y, self.test_fraction, seed)
-        partitioned = partition_pool(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
+        train = hold_out_stratified(y, self.test_fraction, seed)
+        partitioned = partition_examples(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     def _find_file(self) -> Path:
@@ -68,7 +68,7 @@ class FetchedTable(DownloadedDataset):
 
 def _read_rows(path: Path) -> list[list[str]]:
     """Read a CSV file, and return each row as a list of strings."""
-    lines = read(path).decode("latin-1").splitlines()
+    lines = read_file_bytes(path).decode("latin-1").splitlines()
     return [[cell.strip() for cell in row] for row in csv.reader(lines) if row]
 
 

@@ -13,16 +13,16 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.batches import read_batch
-from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_all, read
-from fedsim.data.reading.normalise import Normalise, normalize_data
-from fedsim.data.sources import Source, catalogue
+from fedsim.data.reading.batches import read_cifar_batch
+from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
+from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.sources import Source, get_catalog
 
 _PIXELS = 3 * 32 * 32
 _BINARY_FOLDERS = {10: "cifar-10-batches-bin", 100: "cifar-100-binary"}
@@ -34,7 +34,7 @@ _FILE_NAMES = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class CifarFiles(DatasetConfig, ABC):
+class CifarDataset(DatasetConfig, ABC):
     """The base class of the CIFAR-10 and CIFAR-100 datasets. A subclass sets the name and the number of classes."""
 
     dataset: str
@@ -45,81 +45,81 @@ class CifarFiles(DatasetConfig, ABC):
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 3
 
     @property
     @abstractmethod
-    def labels(self) -> int:
+    def num_classes(self) -> int:
         """The number of classes: 10 or 100."""
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each missing or damaged data file."""
-        if self.path is None and not self._download.is_here:
-            yield "dataset", f"{self._download.missing()}; or set `path`"
+        if self.path is None and not self._download.is_downloaded:
+            yield "dataset", f"{self._download.describe_missing_download()}; or set `path`"
             return
         directory, files = self._find_files(folder)
         messages = list(check_files_exist(directory, files)) or check_file_integrity(
-            self, folder, find_all(directory, files)
+            self, folder, find_required_files(directory, files)
         )
         yield from (("path", message) for message in messages)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the data files by name, so that the scenario hash can cover their contents."""
-        names = (name.removesuffix(".bin") for name in _FILE_NAMES[self.labels])
-        return {"path": dict(zip(names, find_all(*self._find_files(folder)), strict=True))}
+        names = (name.removesuffix(".bin") for name in _FILE_NAMES[self.num_classes])
+        return {"path": dict(zip(names, find_required_files(*self._find_files(folder)), strict=True))}
 
-    def arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
+    def read_arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
         """Return the images (examples, 3, 32, 32) and the labels of each CIFAR file. The test file comes last."""
-        return [self._read(path) for path in find_all(*self._find_files(folder))]
+        return [self._read(path) for path in find_required_files(*self._find_files(folder))]
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
-        *parts, test = self.arrays(folder)
+        *parts, test = self.read_arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
-        partitioned = partition_pool(
-            x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0
+        partitioned = partition_examples(
+            x, y, self.partition, self.clients, self.num_classes, seed=seed, test=test, divisor=255.0
         )
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     @property
     def _download(self) -> Source:
-        return catalogue()[f"cifar{self.labels}"]
+        return get_catalog()[f"cifar{self.num_classes}"]
 
     def _read(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Return the images and labels of a binary or pickled CIFAR file. Raise ScenarioError for invalid labels."""
         x, y = (
-            _read_records(path, self.labels)
+            _read_records(path, self.num_classes)
             if path.suffix
-            else read_batch(path, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.labels][1])
+            else read_cifar_batch(path, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][1])
         )
-        if len(y) and not 0 <= y.min() <= y.max() < self.labels:
-            wrong = y.max() if y.max() >= self.labels else y.min()
+        if len(y) and not 0 <= y.min() <= y.max() < self.num_classes:
+            wrong = y.max() if y.max() >= self.num_classes else y.min()
             raise ScenarioError(
-                f"data.path: {path} holds the label {wrong}, but CIFAR-{self.labels} has the labels "
-                f"0..{self.labels - 1}"
+                f"data.path: {path} holds the label {wrong}, but CIFAR-{self.num_classes} has the labels "
+                f"0..{self.num_classes - 1}"
             )
         return x, y
 
     def _find_files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
         """Return the folder that holds the CIFAR files, and the expected file names. The test file comes last."""
-        version, subfolder, names = "binary", _BINARY_FOLDERS[self.labels], _FILE_NAMES[self.labels]
-        root = self._download.folder if self.path is None else place_of(self.path, folder)
+        version, subfolder, names = "binary", _BINARY_FOLDERS[self.num_classes], _FILE_NAMES[self.num_classes]
+        root = self._download.folder if self.path is None else resolve_path(self.path, folder)
         directory = _prefer_subfolder(root, subfolder)
         if not any((directory / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _prefer_subfolder(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.labels][0])
+            other = _prefer_subfolder(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
             if any((other / name).is_file() for name in pickled):
                 version, directory, names = "python", other, pickled
-        return directory, {f"{name} of CIFAR-{self.labels} ({version} version)": [name] for name in names}
+        return directory, {f"{name} of CIFAR-{self.num_classes} ({version} version)": [name] for name in names}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cifar(CifarFiles):
+class Cifar(CifarDataset):
     """CIFAR-10 or CIFAR-100 in the binary or Python version: 32 x 32 color images, scaled to [0, 1].
 
     Krizhevsky, "Learning multiple layers of features from tiny images", 2009. CIFAR-10: data_batch_1.bin to
@@ -133,7 +133,7 @@ class Cifar(CifarFiles):
     """10 for CIFAR-10, or 100 for CIFAR-100."""
 
     @property
-    def labels(self) -> int:
+    def num_classes(self) -> int:
         """The number of classes: 10 or 100."""
         return self.classes
 
@@ -150,7 +150,7 @@ def _read_records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints
     ------
     ScenarioError : the file does not hold a whole number of records.
     """
-    content = np.frombuffer(read(path), np.uint8)
+    content = np.frombuffer(read_file_bytes(path), np.uint8)
     label_bytes = 1 if classes == 10 else 2
     record = label_bytes + _PIXELS
     if not len(content) or len(content) % record:

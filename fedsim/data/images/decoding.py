@@ -15,12 +15,12 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from fedsim.data.lazy import ExampleError
 
-Box = tuple[float, float, float, float]
+CropBox = tuple[float, float, float, float]
 """The left, top, right and bottom edges of an image crop, in pixels."""
 
 MAX_PIXELS = 80_000_000
 """The maximum number of pixels in an image file. It is checked before the file is decoded."""
-CENTER_SHARE = 224 / 256
+CENTER_CROP_FRACTION = 224 / 256
 """The share of the shorter side that a center crop keeps, as in the usual evaluation on ImageNet."""
 _AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
 """The parameters of the random crop, which are the defaults of torchvision's `RandomResizedCrop`."""
@@ -44,7 +44,7 @@ class ImageReader:
     flip: bool
     uses_global_generators: ClassVar[bool] = False
 
-    def reading(self) -> AbstractContextManager[None]:
+    def batch_context(self) -> AbstractContextManager[None]:
         """Return a context manager that does nothing, because each read has its own random generator."""
         return nullcontext()
 
@@ -52,15 +52,15 @@ class ImageReader:
         """Return image number `row`, resized. In training, `key` seeds its random crop and flip."""
         image, generator = self._decode(row), Random(key)
         if self.crop == "random" and training:
-            image, box = image.crop(random_box(*image.size, generator)), None
+            image, box = image.crop(draw_random_crop(*image.size, generator)), None
         else:
-            box = None if self.crop == "none" else center_box(*image.size)
+            box = None if self.crop == "none" else compute_center_crop(*image.size)
         pixels = np.asarray(image.resize((self.size, self.size), Image.Resampling.BILINEAR, box))
         if training and self.flip and generator.random() < 0.5:
             pixels = pixels[:, ::-1]
         return pixels.transpose(2, 0, 1)
 
-    def describe(self, row: int) -> str:
+    def describe_row(self, row: int) -> str:
         """Return the scenario key and the path of an image file, as a prefix for error messages."""
         return f"data.path: {self._get_path(row)}"
 
@@ -69,7 +69,7 @@ class ImageReader:
 
     def _decode(self, row: int) -> Image.Image:
         """Open an image file, rotate it as its EXIF orientation says, and convert it to RGB."""
-        too_large = f"{self.describe(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
+        too_large = f"{self.describe_row(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
         try:
             with open(self._get_path(row), "rb") as file:
                 image: Image.Image = Image.open(file)
@@ -84,7 +84,7 @@ class ImageReader:
             unknown = isinstance(error, UnidentifiedImageError)
             reason = "its format is unknown" if unknown else getattr(error, "strerror", None) or error
             text = f"cannot be read as an image: {reason}; replace or remove it"
-            raise ExampleError(f"{self.describe(row)} {text}") from error
+            raise ExampleError(f"{self.describe_row(row)} {text}") from error
 
 
 def _convert_to_rgb(image: Image.Image) -> Image.Image:
@@ -97,17 +97,17 @@ def _convert_to_rgb(image: Image.Image) -> Image.Image:
     return image if image.mode == "RGB" else image.convert("RGB")
 
 
-def center_box(width: int, height: int) -> Box:
+def compute_center_crop(width: int, height: int) -> CropBox:
     """Return the box of a center crop: the central square that covers 7/8 of the image's shorter side.
 
-    >>> center_box(512, 256)
+    >>> compute_center_crop(512, 256)
     (144.0, 16.0, 368.0, 240.0)
     """
-    side = CENTER_SHARE * min(width, height)
+    side = CENTER_CROP_FRACTION * min(width, height)
     return (width - side) / 2, (height - side) / 2, (width + side) / 2, (height + side) / 2
 
 
-def random_box(width: int, height: int, generator: Random) -> Box:
+def draw_random_crop(width: int, height: int, generator: Random) -> CropBox:
     """Return a random crop box with 8% to 100% of the image's area and an aspect ratio between 3/4 and 4/3.
 
     Szegedy et al., "Going deeper with convolutions", CVPR 2015. If no attempt fits, as in a very narrow image, the

@@ -11,16 +11,16 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.data.images.idx import IdxFiles
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.normalise import Normalise
-from fedsim.data.sources import catalogue
+from fedsim.data.reading.normalise import Normalization
+from fedsim.data.sources import get_catalog
 
 
 @dataclass(frozen=True, kw_only=True)
-class Emnist(IdxFiles):
+class Emnist(IdxDataset):
     """EMNIST: 28 x 28 handwritten digits and letters in [0, 1]. Download it with `fedsim data get emnist`.
 
     Cohen, Afshar, Tapson and van Schaik, "EMNIST: extending MNIST to handwritten letters", 2017. The files store
@@ -37,29 +37,29 @@ class Emnist(IdxFiles):
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
-    normalise: Normalise = None
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     @property
-    def stems(self) -> tuple[str, str]:
+    def file_prefixes(self) -> tuple[str, str]:
         """The file name prefixes of the training set and the test set, such as `emnist-balanced-train`."""
         return f"emnist-{self.split}-train", f"emnist-{self.split}-test"
 
-    def place(self, folder: str) -> Path:
+    def find_folder(self, folder: str) -> Path:
         """Return the folder with the EMNIST files: `path` if it is set, and otherwise the download cache."""
-        return catalogue()[self.dataset].folder if self.path is None else place_of(self.path, folder)
+        return get_catalog()[self.dataset].folder if self.path is None else resolve_path(self.path, folder)
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if EMNIST is not downloaded, or a file is missing or damaged."""
-        source = catalogue()[self.dataset]
-        if self.path is None and not source.is_here:
-            yield "dataset", f"{source.missing()}; or set `path`"
+        source = get_catalog()[self.dataset]
+        if self.path is None and not source.is_downloaded:
+            yield "dataset", f"{source.describe_missing_download()}; or set `path`"
         else:
-            yield from super().problems_in(folder)
+            yield from super().find_problems_in(folder)
 
-    def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
+    def fix_orientation_and_labels(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Transpose the images, which EMNIST stores transposed, and make the labels start at 0."""
         return np.ascontiguousarray(x.swapaxes(2, 3)), y - (self.split == "letters")

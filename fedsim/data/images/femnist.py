@@ -10,12 +10,12 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within
+from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within_clients
 from fedsim.data.reading.files import check_file_integrity
-from fedsim.data.reading.leaf import LeafUsers, json_files, read_users
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.leaf import LeafUsers, list_json_files, read_users
+from fedsim.data.reading.normalise import Normalization, normalize_data
 
 _SIDE, _CLASSES = 28, 62
 _MAX_CHECKED_BYTES = 1 << 24
@@ -38,57 +38,57 @@ class Femnist(DatasetConfig):
     """The number of writers to use, taken in the order of the files. The default is all."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each writer's images that is held out as the global test set if there is no folder `test`."""
-    normalise: Normalise = None
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     channels: ClassVar[int] = 1
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each missing or damaged data file."""
-        directory = place_of(self.path, folder)
+        directory = resolve_path(self.path, folder)
         if not directory.is_dir():
             kind = "is a file, not a folder" if directory.exists() else "does not exist"
             yield "path", f"{directory} {kind}; expected a folder with LEAF's .json files, or with train and test"
-        elif not json_files(self._find_train_folder(folder)):
+        elif not list_json_files(self._find_train_folder(folder)):
             yield "path", f"{self._find_train_folder(folder)} holds no .json file; LEAF's preprocess.sh writes them"
         else:
-            files = [*json_files(self._find_train_folder(folder)), *json_files(directory / "test")]
+            files = [*list_json_files(self._find_train_folder(folder)), *list_json_files(directory / "test")]
             yield from (("path", message) for message in check_file_integrity(self, folder, files, _MAX_CHECKED_BYTES))
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return all JSON files of the dataset by relative path, so that the scenario hash covers their content."""
-        directory = place_of(self.path, folder)
-        files = [*json_files(self._find_train_folder(folder)), *json_files(directory / "test")]
+        directory = resolve_path(self.path, folder)
+        files = [*list_json_files(self._find_train_folder(folder)), *list_json_files(directory / "test")]
         return {"path": {path.relative_to(directory).as_posix(): path for path in dict.fromkeys(files)}}
 
-    def arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
+    def read_arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
         """Read the examples of the selected training writers, and those in the subfolder `test` if it exists."""
-        files = json_files(place_of(self.path, folder) / "test")
-        users = read_users(json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
+        files = list_json_files(resolve_path(self.path, folder) / "test")
+        users = read_users(list_json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
         return users, read_users(files, _SIDE * _SIDE, _CLASSES) if files else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the JSON files and make each writer a client. The subfolder `test` becomes the global test set."""
-        for key, message in self.problems_in(folder):
+        for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        directory = place_of(self.path, folder)
-        users, test_users = self.arrays(folder)
+        directory = resolve_path(self.path, folder)
+        users, test_users = self.read_arrays(folder)
         if self.clients is not None and self.clients > len(users.names):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {directory} has only {len(users.names)} writers"
             )
-        x, test, owners, train = users.x.reshape(-1, 1, _SIDE, _SIDE), None, users.owners, None
+        x, test, owners, train = users.x.reshape(-1, 1, _SIDE, _SIDE), None, users.user_indices, None
         if test_users is not None:
             test = test_users.x.reshape(-1, 1, _SIDE, _SIDE), test_users.y
         else:
-            train = hold_out_within(owners, self.test_fraction, seed)
+            train = hold_out_within_clients(owners, self.test_fraction, seed)
             owners = owners[train]
         pooled = build_partitioned(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
         return normalize_data(hold_out_per_client(pooled, self.test_per_client, seed), self.normalise)
 
     def _find_train_folder(self, folder: str) -> Path:
-        directory = place_of(self.path, folder)
+        directory = resolve_path(self.path, folder)
         inner = directory / "train"
         return inner if inner.is_dir() else directory

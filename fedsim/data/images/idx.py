@@ -13,62 +13,62 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_all, read
-from fedsim.data.reading.normalise import Normalise, normalize_data
+from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
+from fedsim.data.reading.normalise import Normalization, normalize_data
 
 _IMAGES_MAGIC, _LABELS_MAGIC = 0x803, 0x801  # These mean unsigned bytes with three axes and with one axis.
 _SUFFIXES = ("", ".gz")
 _FILE_DESCRIPTIONS = ("training images", "training labels", "test images", "test labels")
 
 
-class IdxFiles(DatasetConfig, ABC):
+class IdxDataset(DatasetConfig, ABC):
     """The base class of image datasets in MNIST's IDX file format. A subclass says where the files are."""
 
     clients: int
     partition: AnyPoolPartition
-    normalise: Normalise
+    normalise: Normalization
     test_per_client: float | None
-    key: ClassVar[str] = "path"
+    error_key: ClassVar[str] = "path"
     channels: ClassVar[int] = 1
 
     @property
-    def stems(self) -> tuple[str, str]:
+    def file_prefixes(self) -> tuple[str, str]:
         """The prefixes of the names of the training files and the test files."""
         return "train", "t10k"
 
     @abstractmethod
-    def place(self, folder: str) -> Path:
+    def find_folder(self, folder: str) -> Path:
         """Return the folder that holds the IDX files. A relative path starts at the scenario's `folder`."""
 
-    def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
+    def fix_orientation_and_labels(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Correct the images' orientation and make the labels start at 0. By default, nothing is changed."""
         return x, y
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each missing or damaged data file."""
-        directory, files = self.place(folder), self._list_file_names()
+        directory, files = self.find_folder(folder), self._list_file_names()
         messages = list(check_files_exist(directory, files)) or check_file_integrity(
-            self, folder, find_all(directory, files)
+            self, folder, find_required_files(directory, files)
         )
-        yield from ((self.key, message) for message in messages)
+        yield from ((self.error_key, message) for message in messages)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the image and label files of the training and test sets, for the scenario hash."""
-        files = find_all(self.place(folder), self._list_file_names())
-        return {self.key: dict(zip(_FILE_DESCRIPTIONS, files, strict=True))}
+        files = find_required_files(self.find_folder(folder), self._list_file_names())
+        return {self.error_key: dict(zip(_FILE_DESCRIPTIONS, files, strict=True))}
 
-    def arrays(self, folder: str) -> tuple[npt.NDArray[np.uint8], Ints, npt.NDArray[np.uint8], Ints]:
+    def read_arrays(self, folder: str) -> tuple[npt.NDArray[np.uint8], Ints, npt.NDArray[np.uint8], Ints]:
         """Return the training images, training labels, test images and test labels. Images have one channel."""
-        directory = self.place(folder)
-        images, labels, test_images, test_labels = find_all(directory, self._list_file_names())
-        x, y = self.upright(*_read_split(images, labels))
-        test_x, test_y = self.upright(*_read_split(test_images, test_labels))
+        directory = self.find_folder(folder)
+        images, labels, test_images, test_labels = find_required_files(directory, self._list_file_names())
+        x, y = self.fix_orientation_and_labels(*_read_split(images, labels))
+        test_x, test_y = self.fix_orientation_and_labels(*_read_split(test_images, test_labels))
         if x.shape[1:] != test_x.shape[1:]:
             raise ScenarioError(
                 f"data.path: {directory}: training images have the size {x.shape[2:]}, but test images have "
@@ -78,16 +78,16 @@ class IdxFiles(DatasetConfig, ABC):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
-        x, y, test_x, test_y = self.arrays(folder)
+        x, y, test_x, test_y = self.read_arrays(folder)
         classes = int(max(y.max(), test_y.max())) + 1
-        partitioned = partition_pool(
+        partitioned = partition_examples(
             x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
         )
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     def _list_file_names(self) -> dict[str, list[str]]:
         """Return the accepted names of each of the four IDX files, such as with and without `.gz`."""
-        kinds = {f"{prefix} {part}": (prefix, part) for prefix in self.stems for part in ("images", "labels")}
+        kinds = {f"{prefix} {part}": (prefix, part) for prefix in self.file_prefixes for part in ("images", "labels")}
         return {
             description: [
                 f"{prefix}-{part}{dash}idx{3 if part == 'images' else 1}-ubyte{end}"
@@ -99,7 +99,7 @@ class IdxFiles(DatasetConfig, ABC):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Idx(IdxFiles):
+class Idx(IdxDataset):
     """A folder of images in MNIST's IDX format, such as KMNIST, scaled to [0, 1].
 
     The folder holds train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte, t10k-labels-idx1-ubyte,
@@ -117,20 +117,20 @@ class Idx(IdxFiles):
     """The prefix of the training files' names, such as emnist-digits-train."""
     test: str = "t10k"
     """The prefix of the test files' names, such as emnist-digits-test."""
-    normalise: Normalise = field(default=None, metadata=LATER)
+    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 
     @property
-    def stems(self) -> tuple[str, str]:
+    def file_prefixes(self) -> tuple[str, str]:
         """The file name prefixes of the training set and the test set."""
         return self.train, self.test
 
-    def place(self, folder: str) -> Path:
+    def find_folder(self, folder: str) -> Path:
         """Return the folder with the IDX files, which is `path` relative to the scenario's `folder`."""
-        return place_of(self.path, folder)
+        return resolve_path(self.path, folder)
 
 
 def _read_split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
@@ -149,7 +149,7 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
     ------
     ScenarioError : the magic number is wrong, the array is empty, or the file's length does not fit its header.
     """
-    content = read(path)
+    content = read_file_bytes(path)
     rank = magic & 0xFF
     if len(content) < 4 * (1 + rank):
         raise ScenarioError(

@@ -13,19 +13,19 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import TREE, InputPath, iterate_files, place_of
+from fedsim.core.config.inputs import FOLDER_SUFFIX, InputPath, iterate_files, resolve_path
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import Array, LazyData, row_numbers, with_reader
+from fedsim.data.lazy import Array, LazyData, attach_reader, create_row_numbers
 from fedsim.data.partitioned import hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.normalise import Normalise, Statistics
+from fedsim.data.reading.normalise import ChannelStatistics, Normalization
 
 log = logging.getLogger(__name__)
 
-IMAGENET = Statistics(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
+IMAGENET_STATISTICS = ChannelStatistics(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 EXTENSIONS = (".bmp", ".gif", ".jfif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
 _LAYOUTS = {2: "class/file", 3: "client/class/file"}
 _SPLITS = frozenset({"test", "val", "valid", "validation"})
@@ -59,7 +59,7 @@ class ImageFolder(DatasetConfig):
     and the center crop in evaluation. `none` resizes the whole image."""
     flip: bool = True
     """Whether training images are flipped horizontally with probability 1/2."""
-    normalise: Normalise = IMAGENET
+    normalise: Normalization = IMAGENET_STATISTICS
     """How to standardize the color channels. Give `{mean: [...], std: [...]}`, write `channel` to compute both from the
     training set, or write null to keep the pixels in [0, 1]. The default is ImageNet's statistics."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
@@ -68,7 +68,7 @@ class ImageFolder(DatasetConfig):
     """Image folders are always read batch by batch, so only `true` is accepted."""
     channels: ClassVar[int] = 3
 
-    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for a missing folder, or options that do not fit its layout."""
         if not self.lazy:
             yield "lazy", "an image folder is always read lazily; remove this key"
@@ -82,13 +82,13 @@ class ImageFolder(DatasetConfig):
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the training and test folders, so that their content becomes part of the scenario hash."""
-        return {key: {f"images{TREE}": directory} for key, directory in self._resolve_folders(folder).items()}
+        return {key: {f"images{FOLDER_SUFFIX}": directory} for key, directory in self._resolve_folders(folder).items()}
 
     def load(self, seed: int, folder: str = ".") -> LazyData:
         """List the image files and partition them among the clients. Only the first image is decoded here."""
         from fedsim.data.images.decoding import ImageReader  # Validating a scenario does not need Pillow.
 
-        for key, message in self.problems_in(folder):
+        for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         folders = self._resolve_folders(folder)
         root = os.path.commonpath(list(folders.values()))
@@ -96,7 +96,7 @@ class ImageFolder(DatasetConfig):
         classes, y = np.unique(labels, return_inverse=True)
         if len(classes) < 2:
             raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; add a second class")
-        arrays = {"x": row_numbers(0, len(y)), "y": y}
+        arrays = {"x": create_row_numbers(0, len(y)), "y": y}
         partition = self.partition
         if owners is not None:
             arrays["client"], partition = owners, Natural()
@@ -105,7 +105,10 @@ class ImageFolder(DatasetConfig):
             if len(unknown := np.setdiff1d(test_labels, classes)):
                 raise ScenarioError(f"data.test_path: the class {unknown[0]} has no training images in {self.path}")
             names = np.concatenate([names, test_names])
-            arrays |= {"x_test": row_numbers(len(y), len(names)), "y_test": np.searchsorted(classes, test_labels)}
+            arrays |= {
+                "x_test": create_row_numbers(len(y), len(names)),
+                "y_test": np.searchsorted(classes, test_labels),
+            }
         numbered = partition_arrays(
             arrays,
             str(folders["path"]),
@@ -114,15 +117,17 @@ class ImageFolder(DatasetConfig):
             test_fraction=self.test_fraction,
             divisor=1.0,
             seed=seed,
-            texts=classes,
+            class_names=classes,
         )
         reader = ImageReader(root, names, self.size, self.crop, self.flip)
         held_out = hold_out_per_client(numbered, self.test_per_client, seed)
-        return with_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
+        return attach_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
 
     def _resolve_folders(self, folder: str) -> dict[str, Path]:
         paths = {"path": self.path, "test_path": self.test_path}
-        return {key: Path(os.path.abspath(place_of(path, folder))) for key, path in paths.items() if path is not None}
+        return {
+            key: Path(os.path.abspath(resolve_path(path, folder))) for key, path in paths.items() if path is not None
+        }
 
     def _find_layout_problems(self, directory: Path, first_path: list[str]) -> Iterator[tuple[str, str]]:
         if len(first_path) == 2:

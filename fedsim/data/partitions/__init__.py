@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.config.tagged import OneOf
-from fedsim.data.partitions.config import Dealing, Partition
+from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.plugin import EXTENSION_POINT
 
@@ -21,18 +21,18 @@ IID = Iid()
 
 
 @cache
-def catalogue() -> dict[str, type[Partition]]:
+def get_catalog() -> dict[str, type[Partition]]:
     """Return the config class of each built-in partition, by its value of `data.partition.kind`."""
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
-def pool_partitions() -> Mapping[str, type[Dealing]]:
+def list_pool_partitions() -> Mapping[str, type[PoolPartition]]:
     """Return the config classes of the partitions that need no client ids (all but `natural`), by name."""
-    return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
+    return {kind: cls for kind, cls in get_catalog().items() if issubclass(cls, PoolPartition)}
 
 
-AnyPoolPartition = Annotated[Dealing, OneOf("kind", pool_partitions, EXTENSION_POINT)]
+AnyPoolPartition = Annotated[PoolPartition, OneOf("kind", list_pool_partitions, EXTENSION_POINT)]
 """The type of `data.partition` for datasets without client ids: any partition except `natural`."""
 
-AnyPartition = Annotated[Partition, OneOf("kind", catalogue, EXTENSION_POINT)]
+AnyPartition = Annotated[Partition, OneOf("kind", get_catalog, EXTENSION_POINT)]
 """The type of `data.partition` for datasets that may have client ids. It includes `natural`."""

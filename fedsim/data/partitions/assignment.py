@@ -12,17 +12,17 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 
 Ints = npt.NDArray[np.int64]
-NOBODY = -1
+NO_CLIENT = -1
 """The client index that marks an example which no client gets."""
 
 
-def group_by_owner(owners: Ints, clients: int) -> tuple[Ints, Ints]:
+def group_by_client(owners: Ints, clients: int) -> tuple[Ints, Ints]:
     """Return the example indices sorted by client, and the offset at which each client's indices start.
 
-    >>> group_by_owner(np.array([1, 0, 1]), clients=2)
+    >>> group_by_client(np.array([1, 0, 1]), clients=2)
     (array([1, 0, 2]), array([0, 1, 3]))
     """
     offsets = np.zeros(clients + 1, np.int64)
@@ -46,7 +46,7 @@ def sort_by_label(labels: Ints, seed: int) -> Ints:
 
 def shuffle_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
     """Return the example indices sorted by group (a label or a client), in random order within each group."""
-    shuffled = stream(seed, purpose).permutation(len(groups))
+    shuffled = create_generator(seed, purpose).permutation(len(groups))
     return shuffled[np.argsort(groups[shuffled], kind="stable")]
 
 
@@ -69,7 +69,7 @@ def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
     return np.minimum(np.searchsorted(np.cumsum(shares), midpoints, side="right"), len(shares) - 1).astype(np.int64)
 
 
-def fill_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
+def top_up_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
     """Move random examples from the largest clients to the smallest, until each client has at least `minimum`.
 
     The final sizes of the clients that give up examples differ by at most one.
@@ -93,5 +93,5 @@ def fill_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> I
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     donated = order[rank >= np.repeat(sizes, counts)]
     moved = owners.copy()
-    moved[stream(seed, "partition.gifts").permutation(donated)] = np.repeat(np.arange(clients), missing)
+    moved[create_generator(seed, "partition.gifts").permutation(donated)] = np.repeat(np.arange(clients), missing)
     return moved

@@ -20,19 +20,19 @@ class Partition(ABC):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dealing(Partition):
+class PoolPartition(Partition):
     """The base class of partitions that divide one pool of examples among the clients, such as IID or Dirichlet.
 
     Each example goes to at most one client, and the seed determines the result.
     """
 
     @property
-    def by_label(self) -> bool:
+    def needs_class_labels(self) -> bool:
         """Whether the partition uses class labels, and therefore cannot be used with regression targets."""
         return False
 
     @abstractmethod
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example, or -1 for an example that is left out.
 
         Parameters
@@ -46,7 +46,7 @@ class Dealing(Partition):
         ScenarioError : there are fewer examples than the clients need.
         """
 
-    def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
+    def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
         """Return the labels that the clients train on, which a partition may change to simulate concept shift.
 
         `owners` holds the client of each example. By default, no label changes.
@@ -54,6 +54,6 @@ class Dealing(Partition):
         return labels
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return 1

@@ -8,13 +8,13 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, fill_small_clients
-from fedsim.data.partitions.config import Dealing
+from fedsim.core.rng import create_generator
+from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dirichlet(Dealing):
+class Dirichlet(PoolPartition):
     """Label skew: each label's examples are divided in proportion to a Dirichlet(alpha) draw over the clients.
 
     Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019, section 4. This is the
@@ -27,18 +27,18 @@ class Dirichlet(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         alphas = np.full(clients, self.alpha)
         owners = assign_each_label(
-            labels, seed, lambda label: stream(seed, "partition.dirichlet", label).dirichlet(alphas)
+            labels, seed, lambda label: create_generator(seed, "partition.dirichlet", label).dirichlet(alphas)
         )
-        return fill_small_clients(owners, clients, self.min_examples, seed)
+        return top_up_small_clients(owners, clients, self.min_examples, seed)
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return self.min_examples

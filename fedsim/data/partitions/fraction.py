@@ -8,14 +8,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Gt, Le
 
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.partitions.assignment import NOBODY, Ints
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.assignment import NO_CLIENT, Ints
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fraction(Dealing):
+class Fraction(PoolPartition):
     """Uses a random fraction of the training examples, and divides them among the clients with another partition.
 
     Of n examples, round(share * n) are used. The test set is not reduced. For example, FedStale's experiments use a
@@ -28,18 +28,18 @@ class Fraction(Dealing):
     of: AnyPoolPartition = IID
     """The partition that divides the selected examples among the clients."""
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example, or -1 for an example that is left out."""
         used = self._draw_used_examples(len(labels), seed)
-        owners = np.full(len(labels), NOBODY, np.int64)
-        owners[used] = self.of.owners(labels[used], clients, seed)
+        owners = np.full(len(labels), NO_CLIENT, np.int64)
+        owners[used] = self.of.assign_clients(labels[used], clients, seed)
         return owners
 
-    def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
+    def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
         """Return the labels that the clients train on, after any changes that the inner partition `of` makes."""
         used = self._draw_used_examples(len(labels), seed)
         original = labels[used]
-        changed = self.of.relabelled(original, owners[used], clients, seed)
+        changed = self.of.apply_label_changes(original, owners[used], clients, seed)
         if changed is original:  # No label changed, so the array need not be copied.
             return labels
         labels = labels.copy()
@@ -47,14 +47,14 @@ class Fraction(Dealing):
         return labels
 
     @property
-    def by_label(self) -> bool:
+    def needs_class_labels(self) -> bool:
         """Whether the inner partition `of` needs class labels."""
-        return self.of.by_label
+        return self.of.needs_class_labels
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
-        return self.of.least
+        return self.of.required_examples_per_client
 
     def _draw_used_examples(self, count: int, seed: int) -> Ints:
-        return np.sort(stream(seed, "partition.fraction").permutation(count)[: round(self.share * count)])
+        return np.sort(create_generator(seed, "partition.fraction").permutation(count)[: round(self.share * count)])

@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.rng import digest
-from fedsim.data.partitions.assignment import NOBODY, Ints
-from fedsim.data.partitions.config import Dealing
+from fedsim.core.rng import derive_key
+from fedsim.data.partitions.assignment import NO_CLIENT, Ints
+from fedsim.data.partitions.config import PoolPartition
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, read_plugin_options
 from fedsim.plugins.reference import PluginRef
 
-ROW = "row"
+ROW_NUMBER_COLUMN = "row"
 
 
 def is_partitioner(target: Any) -> bool:
@@ -39,16 +39,16 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         arguments = self.options()
         if "seed" in arguments and arguments["seed"] is None:
-            arguments["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
+            arguments["seed"] = derive_key(seed, "partition.flwr_datasets") % 2**31
         with running_user_code(str(plugin_ref.text), seed):
             partitioner = plugin_ref.target(**arguments, **dict.fromkeys(count_parameters, clients))
-            columns = {arguments.get("partition_by", "label"): labels, ROW: np.arange(len(labels))}
+            columns = {arguments.get("partition_by", "label"): labels, ROW_NUMBER_COLUMN: np.arange(len(labels))}
             partitioner.dataset = import_module("datasets").Dataset.from_dict(columns)
             count = partitioner.num_partitions
-            parts = [np.asarray(partitioner.load_partition(part)[ROW], np.int64) for part in range(count)]
+            parts = [np.asarray(partitioner.load_partition(part)[ROW_NUMBER_COLUMN], np.int64) for part in range(count)]
         if count != clients:
             raise PluginError(f"{plugin_ref.text}: returns {count} partitions, but there are {clients} clients")
-        owners = np.full(len(labels), NOBODY, np.int64)
+        owners = np.full(len(labels), NO_CLIENT, np.int64)
         for client, rows in enumerate(parts):
             if not len(rows):
                 raise PluginError(f"{plugin_ref.text}: client {client} gets no example; use fewer clients")
@@ -57,4 +57,4 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     needs_labels = any(option.name == "partition_by" for option in options)
     methods = {"owners": assign_owners, "by_label": property(lambda self: needs_labels)}
-    return build_plugin_config(extension_point, plugin_ref, "kind", Dealing, options=passed, methods=methods)
+    return build_plugin_config(extension_point, plugin_ref, "kind", PoolPartition, options=passed, methods=methods)

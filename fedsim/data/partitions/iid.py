@@ -7,20 +7,20 @@ from typing import Literal
 
 import numpy as np
 
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.partitions.assignment import Ints, check_enough_examples
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Iid(Dealing):
+class Iid(PoolPartition):
     """Assigns the examples to clients at random. The clients' sizes differ by at most one."""
 
     kind: Literal["iid"] = "iid"
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, 1)
         owners = np.empty(len(labels), np.int64)
-        owners[stream(seed, "partition.iid").permutation(len(labels))] = np.arange(len(labels)) % clients
+        owners[create_generator(seed, "partition.iid").permutation(len(labels))] = np.arange(len(labels)) % clients
         return owners

@@ -9,13 +9,13 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, check_enough_examples, fill_small_clients, sort_by_label
-from fedsim.data.partitions.config import Dealing
+from fedsim.core.rng import create_generator
+from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label, top_up_small_clients
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class LabelShares(Dealing):
+class LabelShares(PoolPartition):
     """Label skew with nearly equal client sizes: each client draws its label proportions from a Dirichlet.
 
     Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
@@ -37,19 +37,19 @@ class LabelShares(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
-        shares = stream(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
-        return fill_small_clients(
+        shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
+        return top_up_small_clients(
             divide_by_shares(labels, shares, sort_by_label(labels, seed)), clients, self.min_examples, seed
         )
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return self.min_examples
 

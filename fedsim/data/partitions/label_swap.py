@@ -10,14 +10,14 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core import ScenarioError
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.partitions.assignment import NOBODY, Ints
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.assignment import NO_CLIENT, Ints
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class LabelSwap(Dealing):
+class LabelSwap(PoolPartition):
     """Simulates concept shift by swapping two labels at a fraction of the clients. `of` divides the examples.
 
     This is the heterogeneity in Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning",
@@ -36,20 +36,20 @@ class LabelSwap(Dealing):
     of: AnyPoolPartition = IID
     """The partition that divides the examples among the clients."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
-        return self.of.owners(labels, clients, seed)
+        return self.of.assign_clients(labels, clients, seed)
 
-    def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
+    def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
         """Return the labels of all examples, with two labels swapped at the selected clients.
 
         Raises
         ------
         ScenarioError : one of `labels` does not exist, or the data has only one label.
         """
-        labels = self.of.relabelled(labels, owners, clients, seed)
+        labels = self.of.apply_label_changes(labels, owners, clients, seed)
         classes = int(labels.max()) + 1
         if classes < 2:
             raise ScenarioError("data.partition.kind: label_swap needs two labels to swap, but the data has only one")
@@ -57,33 +57,33 @@ class LabelSwap(Dealing):
             text = f"label {max(self.labels)} does not exist; choose labels from 0 to {classes - 1}"
             raise ScenarioError(f"data.partition.labels: {text}")
         label_maps = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without a client.
-        for client in self.swapped(clients, seed).tolist():
+        for client in self.select_swapping_clients(clients, seed).tolist():
             first, second = self.labels or self._draw_pair(client, classes, seed)
             label_maps[client, [first, second]] = second, first
-        return label_maps[np.where(owners == NOBODY, clients, owners), labels]
+        return label_maps[np.where(owners == NO_CLIENT, clients, owners), labels]
 
-    def swapped(self, clients: int, seed: int) -> Ints:
+    def select_swapping_clients(self, clients: int, seed: int) -> Ints:
         """Return the clients at which two labels are swapped, in ascending order.
 
-        >>> LabelSwap(share=0.5, who="last").swapped(5, seed=1).tolist()
+        >>> LabelSwap(share=0.5, who="last").select_swapping_clients(5, seed=1).tolist()
         [3, 4]
         """
         count = round(self.share * clients)
         if self.who == "drawn":
-            return np.sort(stream(seed, "partition.label_swap").permutation(clients)[:count])
+            return np.sort(create_generator(seed, "partition.label_swap").permutation(clients)[:count])
         return np.arange(count) if self.who == "first" else np.arange(clients - count, clients)
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
-        return self.of.least
+        return self.of.required_examples_per_client
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the two labels to swap are the same."""
         if self.labels is not None and self.labels[0] == self.labels[1]:
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 
     def _draw_pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
         """Draw a client's pair of different labels uniformly at random."""
-        first, second = stream(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
+        first, second = create_generator(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
         return first, second

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.data.partitions import hub_partitioner
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.config import PoolPartition
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -22,7 +22,7 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.reference import PluginRef
 
-GIVEN = ("labels", "clients", "seed")
+PARTITION_ARGUMENTS = ("labels", "clients", "seed")
 """The arguments that a custom partition is called with."""
 
 
@@ -39,11 +39,11 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     options, argument_names = (
         ((), frozenset[str]())
         if is_instance
-        else read_plugin_options(extension_point, plugin_ref, without=() if is_class else GIVEN)
+        else read_plugin_options(extension_point, plugin_ref, without=() if is_class else PARTITION_ARGUMENTS)
     )
     try:
         if owners is not target:
-            inspect.signature(owners).bind(*([None] if is_class else []), *GIVEN)
+            inspect.signature(owners).bind(*([None] if is_class else []), *PARTITION_ARGUMENTS)
         elif not {"labels", "clients"} <= argument_names:
             raise TypeError
     except TypeError:
@@ -51,11 +51,11 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"has the signature {signature}, but fedsim calls it with ({', '.join(GIVEN)})",
+            f"has the signature {signature}, but fedsim calls it with ({', '.join(PARTITION_ARGUMENTS)})",
         ) from None
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
-        values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
+        values = dict(zip(PARTITION_ARGUMENTS, (labels, clients, seed), strict=True))
         with running_user_code(str(plugin_ref.text), seed):
             if owners is target:
                 assignment = target(**{name: values[name] for name in argument_names}, **self.options())
@@ -65,7 +65,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return _check_owners(assignment, len(labels), clients, plugin_ref)
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", Dealing, options=options, methods={"owners": assign_owners}
+        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"owners": assign_owners}
     )
 
 

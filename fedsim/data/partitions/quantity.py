@@ -8,13 +8,13 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, fill_small_clients
-from fedsim.data.partitions.config import Dealing
+from fedsim.core.rng import create_generator
+from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Quantity(Dealing):
+class Quantity(PoolPartition):
     """Quantity skew: examples are assigned at random, with client sizes proportional to exp(sigma z), z ~ N(0, 1)."""
 
     kind: Literal["quantity"] = "quantity"
@@ -23,18 +23,18 @@ class Quantity(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
-        logs = self.sigma * stream(seed, "partition.quantity").standard_normal(clients)
+        logs = self.sigma * create_generator(seed, "partition.quantity").standard_normal(clients)
         sizes = np.exp(logs - logs.max())  # Only ratios matter, and a large sigma would overflow.
         owners = np.empty(len(labels), np.int64)
-        owners[stream(seed, "partition.shuffle").permutation(len(labels))] = assign_by_shares(
+        owners[create_generator(seed, "partition.shuffle").permutation(len(labels))] = assign_by_shares(
             len(labels), sizes / sizes.sum()
         )
-        return fill_small_clients(owners, clients, self.min_examples, seed)
+        return top_up_small_clients(owners, clients, self.min_examples, seed)
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return self.min_examples

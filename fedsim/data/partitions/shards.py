@@ -8,13 +8,13 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shards(Dealing):
+class Shards(PoolPartition):
     """Sorts the examples by label, cuts them into equal shards, and gives each client `per_client` random shards.
 
     McMahan et al., "Communication-efficient learning of deep networks from decentralized data", AISTATS 2017,
@@ -25,19 +25,19 @@ class Shards(Dealing):
     per_client: Annotated[int, Ge(1)] = 2
     """The number of shards per client, which is roughly the number of labels that a client has."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.per_client)
         shards = clients * self.per_client
         # Each client id occurs `per_client` times.
-        shard_owners = stream(seed, "partition.shards").permutation(shards) % clients
+        shard_owners = create_generator(seed, "partition.shards").permutation(shards) % clients
         owners = np.empty(len(labels), np.int64)
         owners[sort_by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
         return owners
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return self.per_client

@@ -8,13 +8,13 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.data.partitions.assignment import Ints, check_enough_examples, sort_by_label
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class Similarity(Dealing):
+class Similarity(PoolPartition):
     """Assigns a fraction of the examples at random. The rest is sorted by label and cut into one block per client.
 
     Karimireddy et al., "SCAFFOLD: stochastic controlled averaging for federated learning", ICML 2020, section 7 ("s %
@@ -26,14 +26,14 @@ class Similarity(Dealing):
     share: Annotated[float, Ge(0), Le(1)]
     """The fraction of each client's examples that is assigned at random: 1 is IID, and 0 is sorted by label."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example."""
         count = len(labels)
         check_enough_examples(count, clients, 1)
         num_random = round(self.share * count)
-        shuffled = stream(seed, "partition.similarity").permutation(count)
+        shuffled = create_generator(seed, "partition.similarity").permutation(count)
         is_sorted = np.ones(count, bool)
         is_sorted[shuffled[:num_random]] = False
         order = sort_by_label(labels, seed)

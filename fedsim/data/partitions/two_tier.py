@@ -10,13 +10,13 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, fill_small_clients
-from fedsim.data.partitions.config import Dealing
+from fedsim.core.rng import create_generator
+from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.config import PoolPartition
 
 
 @dataclass(frozen=True, kw_only=True)
-class TwoTier(Dealing):
+class TwoTier(PoolPartition):
     """Label skew that correlates with client speed: fast and slow clients get different shares of each label.
 
     Of N clients, the first round(share * N) are the fast tier, as in the `two_level` distribution of speeds and
@@ -38,9 +38,9 @@ class TwoTier(Dealing):
     min_examples: Annotated[int, Ge(1)] = 1
     """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
 
-    by_label = True
+    needs_class_labels = True
 
-    def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the index of the client that gets each training example.
 
         Raises
@@ -54,14 +54,14 @@ class TwoTier(Dealing):
             raise ScenarioError(f"data.partition.share: {text}")
 
         def draw_shares(label: int) -> Vector:
-            rng = stream(seed, "partition.two_tier", label)
+            rng = create_generator(seed, "partition.two_tier", label)
             between = rng.dirichlet(self.tilt * np.array([self.share, 1 - self.share]))
             within = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
             return np.concatenate([part * draw for part, draw in zip(between, within, strict=True)])
 
-        return fill_small_clients(assign_each_label(labels, seed, draw_shares), clients, self.min_examples, seed)
+        return top_up_small_clients(assign_each_label(labels, seed, draw_shares), clients, self.min_examples, seed)
 
     @property
-    def least(self) -> int:
+    def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return self.min_examples

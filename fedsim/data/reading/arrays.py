@@ -10,9 +10,16 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_accepted
-from fedsim.data.partitioned import Features, Partitioned, build_partitioned, hold_out, hold_out_within, partition_pool
-from fedsim.data.partitions.config import Dealing, Partition
+from fedsim.core.config.accepted import is_stored_input
+from fedsim.data.partitioned import (
+    Features,
+    Partitioned,
+    build_partitioned,
+    hold_out_stratified,
+    hold_out_within_clients,
+    partition_examples,
+)
+from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.headers import ArrayHeader
 from fedsim.data.reading.targets import interpret_targets
@@ -30,9 +37,9 @@ def partition_arrays(
     divisor: float | None,
     seed: int,
     names: Sequence[str] | None = None,
-    numbers: bool = False,
-    tokens: bool = True,
-    texts: Array | None = None,
+    is_regression: bool = False,
+    allow_token_ids: bool = True,
+    class_names: Array | None = None,
 ) -> Partitioned:
     """Check the arrays, hold out a test set, and partition the other examples among the clients.
 
@@ -42,9 +49,9 @@ def partition_arrays(
     source, names : for error messages, the name of the file or function, and the names of all arrays in it.
     test_fraction : the share held out if there is no x_test; stratified by label, or by client if they are natural.
     divisor : the features are divided by it. uint8 features need one, even if it is 1.
-    numbers : whether y holds regression targets even if all are whole. See `reading.targets`.
-    tokens : whether int64 features may be token ids. They then stay int64, unless they are divided.
-    texts : the name of each class, if the labels were text.
+    is_regression : whether y holds regression targets even if all are whole. See `reading.targets`.
+    allow_token_ids : whether int64 features may be token ids. They then stay int64, unless they are divided.
+    class_names : the name of each class, if the labels were text.
 
     Raises
     ------
@@ -53,27 +60,29 @@ def partition_arrays(
     column = partition.column if isinstance(partition, Natural) else None
     for key, message in check_arrays(arrays, source, column, arrays if names is None else names):
         raise ScenarioError(f"data.{key}: {message}")
-    for key, message in scale_problems(arrays, source) if divisor is None else ():
+    for key, message in find_scale_problems(arrays, source) if divisor is None else ():
         raise ScenarioError(f"data.{key}: {message}")
     divisor = divisor or 1.0
-    tokens = tokens and divisor == 1.0
+    allow_token_ids = allow_token_ids and divisor == 1.0
     x, targets = (
-        convert_features(source, arrays, "x", tokens=tokens),
-        interpret_targets(source, arrays["y"], arrays.get("y_test"), numbers=numbers),
+        convert_features(source, arrays, "x", tokens=allow_token_ids),
+        interpret_targets(source, arrays["y"], arrays.get("y_test"), is_regression=is_regression),
     )
     y: Any = targets.y
     test = (
-        None if targets.y_test is None else (convert_features(source, arrays, "x_test", tokens=tokens), targets.y_test)
+        None
+        if targets.y_test is None
+        else (convert_features(source, arrays, "x_test", tokens=allow_token_ids), targets.y_test)
     )
-    if isinstance(partition, Dealing) and partition.by_label and not targets.labels:
-        kind = "sequences of classes" if targets.classes else "numbers"
+    if isinstance(partition, PoolPartition) and partition.needs_class_labels and not targets.has_single_labels:
+        kind = "sequences of classes" if targets.num_classes else "numbers"
         raise ScenarioError(
             f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
         )
 
     train = np.arange(len(y))
     if isinstance(partition, Natural):
-        owners = partition.number(_read_client_ids(source, arrays, partition.column))
+        owners = partition.encode_client_ids(_read_client_ids(source, arrays, partition.column))
         count = int(owners.max()) + 1
         if clients not in (None, count):
             raise ScenarioError(
@@ -81,21 +90,29 @@ def partition_arrays(
             )
         clients = count
         if test is None:
-            train = hold_out_within(owners, test_fraction, seed)
+            train = hold_out_within_clients(owners, test_fraction, seed)
             owners = owners[train]
-        partitioned = build_partitioned(x, y, owners, clients, targets.classes, train=train, test=test, divisor=divisor)
+        partitioned = build_partitioned(
+            x, y, owners, clients, targets.num_classes, train=train, test=test, divisor=divisor
+        )
     else:
-        if clients is None or not isinstance(partition, Dealing):
+        if clients is None or not isinstance(partition, PoolPartition):
             raise ScenarioError(
                 f"data.clients: is needed by the {partition.kind} partition; set it, or give each row a client id"
             )
         if test is None:
             # Regression targets are not stratified.
-            train = hold_out(y if targets.labels else np.zeros(len(y), np.int64), test_fraction, seed)
-        partitioned = partition_pool(
-            x, y, partition, clients, targets.classes, seed=seed, train=train, test=test, divisor=divisor
+            train = hold_out_stratified(
+                y if targets.has_single_labels else np.zeros(len(y), np.int64), test_fraction, seed
+            )
+        partitioned = partition_examples(
+            x, y, partition, clients, targets.num_classes, seed=seed, train=train, test=test, divisor=divisor
         )
-    return replace(partitioned, values=targets.values if texts is None else texts, has_masked_targets=targets.masked)
+    return replace(
+        partitioned,
+        values=targets.original_labels if class_names is None else class_names,
+        has_masked_targets=targets.masked,
+    )
 
 
 def check_arrays(
@@ -123,23 +140,23 @@ def check_arrays(
                 "path",
                 f"{source}: examples in x have shape {x.shape[1:]}, but those in x_test have {x_test.shape[1:]}",
             )
-        if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_accepted():
+        if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_stored_input():
             text = "`divide_by` applies to both arrays, so give them the same type"
             yield "path", f"{source}: x has type {x.dtype}, but x_test has {x_test.dtype}: {text}"
 
 
-def scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
+def find_scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
     """Yield a (scenario key, error message) pair if the features are uint8, which requires `data.divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
-    if stored and not is_accepted():
+    if stored and not is_stored_input():
         text = f"{source}: found uint8 values in {' and '.join(stored)}; write `divide_by: 255` to train on numbers in"
         yield "divide_by", f"{text} [0, 1], or `divide_by: 1` to train on 0 to 255 as they are"
 
 
-def channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
+def detect_channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
     """If an example's shape looks like (height, width, channels), return it with channels first. Else return None.
 
-    >>> channels_last((32, 32, 3)), channels_last((3, 32, 32)), channels_last((28, 28, 1))
+    >>> detect_channels_last((32, 32, 3)), detect_channels_last((3, 32, 32)), detect_channels_last((28, 28, 1))
     ((3, 32, 32), None, (1, 28, 28))
     """
     if len(example) == 3 and example[2] in (1, 3, 4) and min(example[:2]) > 4:
@@ -147,12 +164,12 @@ def channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
     return None
 
 
-Layout = Literal["channels_first", "channels_last"]
+ImageLayout = Literal["channels_first", "channels_last"]
 """The axis order of images: (n, channels, height, width) or (n, height, width, channels)."""
 
 
-def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[str, Array]:
-    """Move the channel axis of the images in `x` and `x_test` to the front if `layout` is `channels_last`.
+def convert_to_channels_first(arrays: Mapping[str, Array], layout: ImageLayout | None) -> dict[str, Array]:
+    """Move the channel axis of the images in `x` and `x_test` to the front if `layout` is `detect_channels_last`.
 
     Raises
     ------
@@ -221,9 +238,9 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
     """
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
-        if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_accepted():
+        if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_stored_input():
             for column in np.flatnonzero(find_imprecise_columns(x)):
-                raise ScenarioError(f"data.path: {source}: column {column} of x holds {BLURRED}")
+                raise ScenarioError(f"data.path: {source}: column {column} of x holds {PRECISION_LOSS_MESSAGE}")
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():
@@ -231,7 +248,7 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
     return x[:, None] if x.ndim in (1, 3) else x
 
 
-BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"
+PRECISION_LOSS_MESSAGE = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"
 """The error message for a column whose values float32 cannot tell apart."""
 
 

@@ -8,11 +8,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.files import read
+from fedsim.data.reading.files import read_file_bytes
 from fedsim.system.safe_pickle import decode_key, load_safe_pickle
 
 
-def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
+def read_cifar_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
     """Return the images (examples, 3, 32, 32) and labels of a pickled CIFAR batch. `label` is the labels' key.
 
     Raises
@@ -20,7 +20,7 @@ def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArr
     ScenarioError : the file is not such a batch, or it holds objects other than arrays.
     """
     try:
-        content = load_safe_pickle(read(path))
+        content = load_safe_pickle(read_file_bytes(path))
     except ScenarioError:
         raise
     except Exception as error:

@@ -1,6 +1,6 @@
 """Check the values of an array in an .npz file in chunks, so that a large file needs little memory.
 
-Only the first `MOST` bytes of an array are checked here. The rest is checked when the run loads it.
+Only the first `MAX_CHECKED_BYTES` bytes of an array are checked here. The rest is checked when the run loads it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from fedsim.data.reading.headers import read_npy_header
 
-MOST = 1 << 28
+MAX_CHECKED_BYTES = 1 << 28
 _CHUNK_BYTES = 1 << 22
 
 
@@ -52,7 +52,7 @@ def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[An
             return index % rows if is_fortran_order else index // width  # In Fortran order, the row varies fastest.
 
         start = 0
-        while start * dtype.itemsize < MOST:
+        while start * dtype.itemsize < MAX_CHECKED_BYTES:
             content = member.read(_CHUNK_BYTES // dtype.itemsize * dtype.itemsize)
             values = np.frombuffer(content, dtype, count=len(content) // dtype.itemsize)
             if not len(values):

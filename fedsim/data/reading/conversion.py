@@ -9,10 +9,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.frames import CLIENT, ColumnNames, convert_frame
+from fedsim.core.config.accepted import is_stored_input
+from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe
 from fedsim.data.reading.table_columns import format_names
-from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
+from fedsim.plugins.content_hash import (
+    as_array,
+    is_array,
+    is_dataframe,
+    is_dataset,
+    is_huggingface_dataset,
+    is_map_style_dataset,
+)
 from fedsim.plugins.dataset_cache import (
     CachedItems,
     drop_cached_items,
@@ -26,42 +33,42 @@ from fedsim.plugins.suggestions import did_you_mean
 Array = npt.NDArray[Any]
 Part = tuple[Array, Array]
 
-ALLOWED = (
+ACCEPTED_FORMS = (
     "arrays by name or in a tuple (x, y, optional x_test, y_test, client), a pandas frame, a torch or Hugging Face "
     "Dataset, {train: ..., test: ...} of these, a list of them with one for each client, or client data"
 )
 """The forms of data that a custom dataset may return, as text for error messages."""
-NAMES = ("x", "y", "x_test", "y_test")
-ARRAYS = (*NAMES, "client", "test")
+TUPLE_ARRAY_NAMES = ("x", "y", "x_test", "y_test")
+ARRAY_NAMES = (*TUPLE_ARRAY_NAMES, "client", "test")
 """The names of the arrays that a custom dataset may return. `test` is a boolean mask of the rows in the clients' local
 test sets, or one (x, y) per client."""
-TARGETS = "the targets"
+TARGET_COLUMN = "the targets"
 """The name of the column that is added to a DataFrame whose targets were given as a separate array."""
-LABELS = ("label", "labels", "y")
+DEFAULT_LABEL_COLUMNS = ("label", "labels", "y")
 """The default names of the label column, in order of preference."""
 
 
 @dataclass(frozen=True)
-class GivenArrays:
+class DatasetArrays:
     """The examples of a custom dataset as NumPy arrays, before they are partitioned among the clients.
 
     Attributes
     ----------
     arrays : x and y, and optionally x_test, y_test, client, and test (a mask of the clients' local test rows).
-    numbers : whether y holds regression targets, even if they are all integers.
-    natural : whether the examples come with client IDs.
-    names : the names of the features, if they are columns of a table.
-    texts : the class names, if the labels were text.
+    is_regression : whether y holds regression targets, even if they are all integers.
+    has_client_ids : whether the examples come with client IDs.
+    feature_names : the names of the features, if they are columns of a table.
+    class_names : the class names, if the labels were text.
     """
 
     arrays: Mapping[str, Array]
-    numbers: bool = False
-    natural: bool = False
-    names: tuple[str, ...] = ()
-    texts: Array | None = None
+    is_regression: bool = False
+    has_client_ids: bool = False
+    feature_names: tuple[str, ...] = ()
+    class_names: Array | None = None
 
 
-def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "client") -> GivenArrays:
+def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
     """Convert the data that a custom dataset returned to NumPy arrays. `client_column` names the client IDs.
 
     Raises
@@ -91,20 +98,24 @@ def _is_tabular(data: Any) -> bool:
         return any(map(_is_tabular, data))
     if isinstance(data, Mapping) and "x" not in data:
         return any(map(_is_tabular, data.values()))
-    return is_frame(data) or is_hub(data)
+    return is_dataframe(data) or is_huggingface_dataset(data)
 
 
-def _convert_to_arrays(data: Any, columns: ColumnNames) -> GivenArrays:
+def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
     if isinstance(data, list):
         return _convert_client_list(data, columns)
     if isinstance(data, tuple):
         if len(data) == 2 and all(map(_is_example_set, data)):
             return _add_test_set(*data, columns)
-        if len(data) in (2, 4) and columns.label is None and all(map(is_frame, data[::2])):
+        if len(data) in (2, 4) and columns.label is None and all(map(is_dataframe, data[::2])):
             tables = [_add_target_column(x, y) for x, y in zip(data[::2], data[1::2], strict=True)]
-            return _convert_to_arrays(tables[0] if len(data) == 2 else tuple(tables), replace(columns, label=TARGETS))
+            return _convert_to_arrays(
+                tables[0] if len(data) == 2 else tuple(tables), replace(columns, label=TARGET_COLUMN)
+            )
         if len(data) in (2, 4) and all(map(_is_arrays, data)):
-            return GivenArrays({name: _convert_to_array(name, part) for name, part in zip(NAMES, data, strict=False)})
+            return DatasetArrays(
+                {name: _convert_to_array(name, part) for name, part in zip(TUPLE_ARRAY_NAMES, data, strict=False)}
+            )
         types = ", ".join(type(part).__name__ for part in data)
         raise InvalidPluginError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({types})")
     if isinstance(data, Mapping):
@@ -117,17 +128,19 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> GivenArrays:
             str(n): _convert_to_array(str(n), v) for n, v in data.items() if (is_mask or n != "test") and v is not None
         }
         return (
-            GivenArrays(arrays)
+            DatasetArrays(arrays)
             if is_mask
-            else _append_client_test_sets(GivenArrays(arrays, natural=True), _convert_test_sets(tests, columns))
+            else _append_client_test_sets(
+                DatasetArrays(arrays, has_client_ids=True), _convert_test_sets(tests, columns)
+            )
         )
-    if is_frame(data):
+    if is_dataframe(data):
         return _convert_frame(data, columns)
-    if is_hub(data):
+    if is_huggingface_dataset(data):
         return _convert_hub_dataset(data, columns)
-    if is_items(data):
+    if is_map_style_dataset(data):
         return _convert_map_dataset(data)
-    raise InvalidPluginError(f"must return {ALLOWED}; got {type(data).__name__}")
+    raise InvalidPluginError(f"must return {ACCEPTED_FORMS}; got {type(data).__name__}")
 
 
 def _is_example_set(part: Any) -> bool:
@@ -155,12 +168,12 @@ def _convert_to_array(name: str, value: Any) -> Array:
 def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
     """Reject unknown array names, which would otherwise be ignored."""
     for name in names:
-        if name not in (*ARRAYS, *more) and not is_accepted():
-            hint = did_you_mean(name, ARRAYS) or f"; arrays are called {', '.join(ARRAYS)}"
+        if name not in (*ARRAY_NAMES, *more) and not is_stored_input():
+            hint = did_you_mean(name, ARRAY_NAMES) or f"; arrays are called {', '.join(ARRAY_NAMES)}"
             raise InvalidPluginError(f"{name} is not a known array{hint}")
 
 
-def _add_test_set(first: Any, second: Any, columns: ColumnNames) -> GivenArrays:
+def _add_test_set(first: Any, second: Any, columns: ColumnNames) -> DatasetArrays:
     """Combine a training set and a test set. The test set needs no client IDs."""
     test_columns = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
     train = _convert_to_arrays(first, columns)
@@ -169,21 +182,23 @@ def _add_test_set(first: Any, second: Any, columns: ColumnNames) -> GivenArrays:
     test_arrays = (
         {"x_test": test.arrays["x"], "y_test": test.arrays["y"]} if {"x", "y"} <= {*test.arrays} else test.arrays
     )
-    return replace(train, arrays={**train.arrays, **test_arrays}, numbers=train.numbers or test.numbers)
+    return replace(
+        train, arrays={**train.arrays, **test_arrays}, is_regression=train.is_regression or test.is_regression
+    )
 
 
-def _reorder_columns(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
+def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> DatasetArrays:
     """Reorder the feature columns of one dataset (`part`) to match those of another (`first`)."""
-    if part.names == first.names or not part.names or not first.names:
+    if part.feature_names == first.feature_names or not part.feature_names or not first.feature_names:
         return part
-    if set(part.names) != set(first.names):
-        other = ", ".join(map(str, sorted({*part.names} ^ {*first.names})))
+    if set(part.feature_names) != set(first.feature_names):
+        other = ", ".join(map(str, sorted({*part.feature_names} ^ {*first.feature_names})))
         raise InvalidPluginError(
             f"{name} and the first dataset have different columns: {other} is not in both; list the columns to use in "
             "`features`"
         )
-    indices = [part.names.index(column) for column in first.names]
-    return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, indices]}, names=first.names)
+    indices = [part.feature_names.index(column) for column in first.feature_names]
+    return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, indices]}, feature_names=first.feature_names)
 
 
 def _convert_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
@@ -192,7 +207,7 @@ def _convert_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
     return tuple(_convert_split(f"test[{index}]", _convert_to_arrays(part, columns)) for index, part in enumerate(data))
 
 
-def _convert_split(name: str, part: GivenArrays) -> Part:
+def _convert_split(name: str, part: DatasetArrays) -> Part:
     _reject_unknown_names(part.arrays)
     lacking = [key for key in ("x", "y") if key not in part.arrays]
     if lacking:
@@ -207,7 +222,7 @@ def _convert_split(name: str, part: GivenArrays) -> Part:
     return x, y
 
 
-def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> GivenArrays:
+def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> DatasetArrays:
     """Concatenate a list with one dataset per client into arrays, and add each example's client index."""
     if not data:
         raise InvalidPluginError("the list of clients' data is empty; return one dataset per client")
@@ -229,30 +244,31 @@ def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> GivenArra
     tests = None
     if any("x_test" in entry.arrays for entry in datasets):
         test_arrays = [
-            {"x": a["x_test"], "y": a["y_test"]} if {*NAMES} <= {*a} else None for a in (o.arrays for o in datasets)
+            {"x": a["x_test"], "y": a["y_test"]} if {*TUPLE_ARRAY_NAMES} <= {*a} else None
+            for a in (o.arrays for o in datasets)
         ]
         tests = tuple(
-            empty if entry is None else _convert_split(f"client {k}", GivenArrays(entry))
+            empty if entry is None else _convert_split(f"client {k}", DatasetArrays(entry))
             for k, entry in enumerate(test_arrays)
         )
     arrays = {
         "x": np.concatenate([x for x, _ in parts]),
         "y": np.concatenate([y for _, y in parts]),
-        CLIENT: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
+        CLIENT_ID_ARRAY: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
     }
-    combined = GivenArrays(arrays, any(entry.numbers for entry in datasets), natural=True)
+    combined = DatasetArrays(arrays, any(entry.is_regression for entry in datasets), has_client_ids=True)
     return combined if tests is None else _append_client_test_sets(combined, tests)
 
 
-def _append_client_test_sets(examples: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
+def _append_client_test_sets(examples: DatasetArrays, tests: Sequence[Part]) -> DatasetArrays:
     """Append the clients' local test sets to the examples, and mark their rows in the boolean array `test`."""
     arrays = examples.arrays
     counts = [len(x) for x, _ in tests]
     if not {"x", "y"} <= {*arrays} or not sum(counts):
         return examples
-    if CLIENT not in arrays:
+    if CLIENT_ID_ARRAY not in arrays:
         raise InvalidPluginError("`test` has one test set per client, but there is no `client` array with client IDs")
-    owners = np.unique(arrays[CLIENT])
+    owners = np.unique(arrays[CLIENT_ID_ARRAY])
     if len(owners) != len(tests):
         raise InvalidPluginError(f"`test` holds {len(tests)} test sets, but there are {len(owners)} clients")
     for index, part in enumerate(tests):
@@ -262,7 +278,7 @@ def _append_client_test_sets(examples: GivenArrays, tests: Sequence[Part]) -> Gi
     extended = {
         "x": np.concatenate([arrays["x"], *(x for x, _ in nonempty)]),
         "y": np.concatenate([arrays["y"], *(y for _, y in nonempty)]),
-        CLIENT: np.concatenate([arrays[CLIENT], np.repeat(owners, counts)]),
+        CLIENT_ID_ARRAY: np.concatenate([arrays[CLIENT_ID_ARRAY], np.repeat(owners, counts)]),
         "test": np.arange(len(arrays["y"]) + sum(counts)) >= len(arrays["y"]),
     }
     return replace(examples, arrays={**arrays, **extended})
@@ -280,14 +296,14 @@ def _add_target_column(x: Any, y: Any) -> Any:
     targets = _convert_to_array("y", y)
     if targets.shape != (len(x),):
         raise InvalidPluginError(f"a frame of {len(x)} rows needs one target per row, but y has shape {targets.shape}")
-    return x.assign(**{TARGETS: targets})
+    return x.assign(**{TARGET_COLUMN: targets})
 
 
-def _convert_frame(data: Any, columns: ColumnNames) -> GivenArrays:
+def _convert_frame(data: Any, columns: ColumnNames) -> DatasetArrays:
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = resolve_columns(columns, list(data.columns), "a frame")
-    arrays, numbers, names = convert_frame(data, columns, "the frame", lambda row: f"row {row}", "dataset")
-    return GivenArrays(arrays, numbers, natural=columns.client is not None, names=names)
+    arrays, numbers, names = convert_dataframe(data, columns, "the frame", lambda row: f"row {row}", "dataset")
+    return DatasetArrays(arrays, numbers, has_client_ids=columns.client is not None, feature_names=names)
 
 
 def resolve_columns(columns: ColumnNames, available: Sequence[Any], what: str) -> ColumnNames:
@@ -299,7 +315,7 @@ def resolve_columns(columns: ColumnNames, available: Sequence[Any], what: str) -
     ------
     InvalidPluginError : there is no label column, or a named column does not exist.
     """
-    label = columns.label or next((name for name in LABELS if name in available), None)
+    label = columns.label or next((name for name in DEFAULT_LABEL_COLUMNS if name in available), None)
     if label is None:
         raise InvalidPluginError(
             f"{what} needs `label`, the column to predict; its columns are {format_names(available)}"
@@ -319,7 +335,7 @@ def _require_columns(available: Sequence[Any], columns: ColumnNames) -> None:
             raise InvalidPluginError(f"{key}: there is no column {name!r}{hint}")
 
 
-def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str]:
+def select_feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str]:
     """Return the names of the feature columns of a Hugging Face dataset, given at least one row of each column.
 
     Raises
@@ -350,7 +366,7 @@ def warn_if_rows_are_large(table: Any) -> None:
         warn_if_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
 
 
-def _convert_hub_dataset(data: Any, columns: ColumnNames) -> GivenArrays:
+def _convert_hub_dataset(data: Any, columns: ColumnNames) -> DatasetArrays:
     available = list(data.column_names)
     columns = resolve_columns(columns, available, "a dataset")
     label = columns.label
@@ -362,15 +378,17 @@ def _convert_hub_dataset(data: Any, columns: ColumnNames) -> GivenArrays:
     warn_if_rows_are_large(table)
     rows = table[:]
     read = {name: np.asarray(rows[name]) for name in wanted}
-    names = feature_columns(read, columns)
+    names = select_feature_columns(read, columns)
     x = read[names[0]] if len(names) == 1 else np.stack([read[name] for name in names], axis=1).astype(np.float32)
     if type(data.features[names[0]]).__name__ == "Image" and x.ndim == 4:
         x = np.moveaxis(x, -1, 1)
-    arrays = {"x": x, "y": read[label]} | ({CLIENT: read[columns.client]} if columns.client else {})
-    return GivenArrays(arrays, natural=columns.client is not None, names=tuple(names) if len(names) > 1 else ())
+    arrays = {"x": x, "y": read[label]} | ({CLIENT_ID_ARRAY: read[columns.client]} if columns.client else {})
+    return DatasetArrays(
+        arrays, has_client_ids=columns.client is not None, feature_names=tuple(names) if len(names) > 1 else ()
+    )
 
 
-def split_item(item: Any, index: int) -> Part:
+def split_features_and_target(item: Any, index: int) -> Part:
     """Convert one item (x, y) of a PyTorch Dataset to two NumPy arrays. `index` is used in error messages.
 
     Raises
@@ -383,23 +401,23 @@ def split_item(item: Any, index: int) -> Part:
     return _convert_to_array(f"x of item {index}", item[0]), _convert_to_array(f"y of item {index}", item[1])
 
 
-def _convert_map_dataset(data: Any) -> GivenArrays:
+def _convert_map_dataset(data: Any) -> DatasetArrays:
     """Return the examples of a map-style Dataset whose items are pairs (x, y)."""
     # A subclass of TensorDataset may transform its items, so only the class itself takes this shortcut.
     tensors = getattr(data, "tensors", None) if type(data).__name__ == "TensorDataset" else None
     if isinstance(tensors, tuple) and len(tensors) == 2 and type(data).__module__.startswith("torch."):
-        return GivenArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
+        return DatasetArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(data):
         raise InvalidPluginError(f"the Dataset {type(data).__name__} is empty")
     pairs = get_cached_items(data) or _read_items(data)
     drop_cached_items(data)
-    return GivenArrays({"x": pairs.x, "y": np.stack(pairs.y)})
+    return DatasetArrays({"x": pairs.x, "y": np.stack(pairs.y)})
 
 
 def _read_items(dataset: Any) -> CachedItems:
     pairs = CachedItems(len(dataset))
     for index in range(len(dataset)):
-        x, y = split_item(dataset[index], index)
+        x, y = split_features_and_target(dataset[index], index)
         for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if index else ():
             if array.shape != np.shape(first):
                 raise InvalidPluginError(
@@ -409,7 +427,7 @@ def _read_items(dataset: Any) -> CachedItems:
     return pairs
 
 
-def _encode_text_labels(examples: GivenArrays) -> GivenArrays:
+def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
     """Replace text labels by their numbers in sorted order, over the training and test sets together."""
     parts: dict[str, Array] = {name: examples.arrays[name] for name in ("y", "y_test") if name in examples.arrays}
     texts = [name for name, part in parts.items() if part.dtype.kind in "UT" or _is_text(part)]
@@ -419,7 +437,7 @@ def _encode_text_labels(examples: GivenArrays) -> GivenArrays:
         raise InvalidPluginError(f"{texts[0]} holds text, but {next(n for n in parts if n not in texts)} holds numbers")
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
-    return replace(examples, arrays={**examples.arrays, **coded}, texts=values)
+    return replace(examples, arrays={**examples.arrays, **coded}, class_names=values)
 
 
 def _is_text(part: Array) -> bool:

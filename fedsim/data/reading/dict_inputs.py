@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
-from fedsim.data.reading.frames import CLIENT, ColumnNames
-from fedsim.plugins.content_hash import as_array, is_array, is_hub
+from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.plugins.content_hash import as_array, is_array, is_huggingface_dataset
 from fedsim.plugins.errors import InvalidPluginError
 
 Array = npt.NDArray[Any]
@@ -21,7 +21,7 @@ Part = tuple[Mapping[str, Any], Any]
 """One set of examples, such as a training set: a dict of input arrays, and the targets."""
 Convert = Callable[[Mapping[str, Any], Any], tuple[Any, Any]]
 
-LARGEST_EXACT = 2**24
+MAX_EXACT_FLOAT32_INTEGER = 2**24
 """The limit up to which float32 represents every integer exactly."""
 
 
@@ -47,17 +47,17 @@ def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields 
     _convert_parts(data, columns, collect)
     if not parts:
         return data, None
-    packed, fields = pack_parts(parts)
+    packed, fields = pack_and_pad_inputs(parts)
     remaining = iter(packed)
     return _convert_parts(data, columns, lambda inputs, targets: next(remaining)), fields
 
 
-def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
+def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
     """Pad and concatenate dicts of input arrays. Return (x, y) for each set of examples, and the layout of a row.
 
     Sequences are padded on the right: `input_ids` with `pad_id`, targets with -100, and all else with 0.
 
-    >>> (part,), fields = pack_parts([({"input_ids": [[5, 6], [7]]}, [[6, 1], [1]])])
+    >>> (part,), fields = pack_and_pad_inputs([({"input_ids": [[5, 6], [7]]}, [[6, 1], [1]])])
     >>> list(fields.columns), part[0].tolist(), part[1].tolist()
     (['input_ids', 'attention_mask'], [[5, 6, 1, 1], [7, 0, 1, 0]], [[6, 1], [1, -100]])
     """
@@ -83,7 +83,7 @@ def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array
     dtype = np.float32 if any(field.dtype == "float32" for field in fields) else np.int64
     for field in fields:
         exact = dtype == np.int64 or field.dtype != "int64"
-        if not exact and max(np.abs(part).max() for part in arrays[field.name]) > LARGEST_EXACT:
+        if not exact and max(np.abs(part).max() for part in arrays[field.name]) > MAX_EXACT_FLOAT32_INTEGER:
             raise InvalidPluginError(f"{field.name} has integers too large for float32, so all inputs must be integers")
     x = [
         np.concatenate(
@@ -126,11 +126,11 @@ def _holds_parts(value: Any) -> bool:
     """Return whether a value may hold examples. A list of numbers is an array, and too long to walk through."""
     if isinstance(value, list):
         return bool(value) and _holds_parts(value[0])
-    return isinstance(value, tuple | Mapping) or is_hub(value)
+    return isinstance(value, tuple | Mapping) or is_huggingface_dataset(value)
 
 
 def _list_columns(value: Any) -> list[str]:
-    return list(value.column_names if is_hub(value) else value if isinstance(value, Mapping) else ())
+    return list(value.column_names if is_huggingface_dataset(value) else value if isinstance(value, Mapping) else ())
 
 
 def _find_label(value: Any, columns: ColumnNames) -> str | None:
@@ -147,11 +147,11 @@ def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
 def _convert_tokenized(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
     available = _list_columns(table)
     names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in available]
-    client = columns.client or (None if is_hub(table) else CLIENT)
+    client = columns.client or (None if is_huggingface_dataset(table) else CLIENT_ID_ARRAY)
     wanted = [*names, _find_label(table, columns), *([client] if client in available else [])]
-    read = table.select_columns(wanted).with_format(None)[:] if is_hub(table) else table
+    read = table.select_columns(wanted).with_format(None)[:] if is_huggingface_dataset(table) else table
     x, y = convert({name: read[name] for name in names}, read[wanted[len(names)]])
-    return {"x": x, "y": y} | ({CLIENT: read[client]} if client in available else {})
+    return {"x": x, "y": y} | ({CLIENT_ID_ARRAY: read[client]} if client in available else {})
 
 
 def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:

@@ -11,18 +11,20 @@ from typing import Any, Protocol
 
 from fedsim.core import ScenarioError
 
-MOST = 1 << 28
+MAX_CHECKED_BYTES = 1 << 28
 """Scenario validation checks a dataset's files for damage only if they have at most this many bytes in total."""
 
 
-class InFiles(Hashable, Protocol):
+class FileDataset(Hashable, Protocol):
     """A hashable dataset config that can read its files without partitioning them."""
 
-    def arrays(self, folder: str) -> Any:
+    def read_arrays(self, folder: str) -> Any:
         """Return the content of the dataset's files. Raise ScenarioError if a file is damaged."""
 
 
-def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], max_bytes: int = MOST) -> Iterator[str]:
+def check_file_integrity(
+    data: FileDataset, folder: str, files: Sequence[Path], max_bytes: int = MAX_CHECKED_BYTES
+) -> Iterator[str]:
     """Yield an error message if a data file is damaged. Files with over `max_bytes` in total are not checked."""
     states = [path.stat() for path in files]
     if sum(state.st_size for state in states) <= max_bytes:
@@ -32,10 +34,10 @@ def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], max_
 
 
 @lru_cache(maxsize=32)
-def _find_read_errors(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
+def _find_read_errors(data: FileDataset, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
     """Try to read a dataset's files, and return any error message. The result is cached until a file changes."""
     try:
-        data.arrays(folder)
+        data.read_arrays(folder)
     except ScenarioError as error:
         return (str(error).removeprefix("data.path: "),)
     return ()
@@ -53,7 +55,7 @@ def check_files_exist(folder: Path, files: Mapping[str, Sequence[str]]) -> Itera
             yield f"{description} not found in {folder}: expected {' or '.join(names[:2])}"
 
 
-def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
+def find_required_files(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
     """Return the path of each required data file in a folder. Raise a ScenarioError that lists all missing files."""
     problems = [f"data.path: {message}" for message in check_files_exist(folder, files)]
     if problems:
@@ -61,7 +63,7 @@ def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
     return [next(folder / name for name in names if (folder / name).is_file()) for names in files.values()]
 
 
-def read(path: Path) -> bytes:
+def read_file_bytes(path: Path) -> bytes:
     """Return a file's bytes, decompressed if its name ends in .gz."""
     try:
         content = path.read_bytes()

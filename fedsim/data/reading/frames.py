@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.arrays import BLURRED, find_imprecise_columns
+from fedsim.core.config.accepted import is_stored_input
+from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_imprecise_columns
 
 if TYPE_CHECKING:
     import pandas as pd
 
 log = logging.getLogger(__name__)
 
-CLIENT = "client"
+CLIENT_ID_ARRAY = "client"
 """The key under which the array of client ids is stored beside `x` and `y`."""
-UNNAMED = "Unnamed: "
+UNNAMED_COLUMN_PREFIX = "Unnamed: "
 """The prefix that pandas gives to a column without a name, which is usually an index saved by `to_csv`."""
 _FORMATTED = re.compile(r"[-+]?(\d{1,3}([.,'’ \u00a0\u202f]\d{3})+([.,]\d+)?|\d+,\d+)")
 """The pattern of a number with a thousands separator or a decimal comma, such as 1,501 or 1.501,50 or 0,5."""
@@ -42,7 +42,7 @@ class ColumnNames:
     client: str | None = None
 
 
-def convert_frame(
+def convert_dataframe(
     frame: pd.DataFrame, columns: ColumnNames, source: str, describe_row: Callable[[int], str], key: str = "path"
 ) -> tuple[dict[str, Any], bool, tuple[str, ...]]:
     """Convert a pandas DataFrame to the arrays `x`, `y` and `client`. Text labels and client ids stay text.
@@ -64,12 +64,12 @@ def convert_frame(
     assert columns.label is not None
     for name in _find_duplicate_columns(frame.columns.tolist(), columns):
         raise ScenarioError(f"data.{key}: {source} has two columns called {name!r}; rename one")
-    frame = with_float_decimals(frame.infer_objects())  # An object column may hold only numbers.
+    frame = convert_decimals_to_floats(frame.infer_objects())  # An object column may hold only numbers.
     y, numbers = _read_targets(frame[columns.label], source, describe_row)
     names = _select_features(frame, columns, source, describe_row, key)
     arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float32), "y": y}
     if columns.client is not None:
-        arrays[CLIENT] = _read_client_ids(frame[columns.client], source, describe_row)
+        arrays[CLIENT_ID_ARRAY] = _read_client_ids(frame[columns.client], source, describe_row)
     return arrays, numbers, tuple(names)
 
 
@@ -77,7 +77,7 @@ def _find_duplicate_columns(names: Sequence[Any], columns: ColumnNames) -> list[
     """Return the names of used columns that occur more than once."""
     used = {columns.label, columns.client, *(columns.features or names)}
     duplicates = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
-    return [] if is_accepted() else [*duplicates]
+    return [] if is_stored_input() else [*duplicates]
 
 
 def _select_features(
@@ -86,7 +86,7 @@ def _select_features(
     from pandas.api.types import is_string_dtype
 
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
-    others = [name for name in others if not name.startswith(UNNAMED)]
+    others = [name for name in others if not name.startswith(UNNAMED_COLUMN_PREFIX)]
     names = list(columns.features or (name for name in others if is_numeric(frame[name])))
     text_columns = (
         () if columns.features else [n for n in others if is_string_dtype(frame[n]) or frame[n].dtype == object]
@@ -109,8 +109,8 @@ def _select_features(
             text = f"the column {name!r} of {source} holds text, first {value!r} in {describe_row(row)}"
             raise ScenarioError(f"data.{key}: {text}")
         _reject_missing(frame[name], source, describe_row, key)
-        if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_accepted():
-            raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {BLURRED}")
+        if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_stored_input():
+            raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
         _warn_dropped(source, dropped)
     return names
@@ -161,13 +161,13 @@ def _reject_formatted(
     """Raise ScenarioError if a column mostly holds numbers as text, such as "1,501", or matches the patterns `more`."""
     texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
     rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
-    if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_accepted():
+    if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_stored_input():
         text = f"holds numbers that are written as text, first {column.iloc[rows[0]]!r} in {describe_row(rows[0])}"
         advice = "write them plainly, as 1501.5" + ("" if key == "label" else ", or list `features` without it")
         raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}; {advice}")
 
 
-def with_float_decimals(frame: pd.DataFrame) -> pd.DataFrame:
+def convert_decimals_to_floats(frame: pd.DataFrame) -> pd.DataFrame:
     """Return a DataFrame with its `Decimal` columns, which come from Parquet files, converted to floats."""
     converted = {
         name: frame[name].astype(float)

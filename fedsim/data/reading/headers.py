@@ -11,7 +11,7 @@ from typing import IO, Any
 import numpy as np
 
 # zipfile raises NotImplementedError for an unknown compression, and RuntimeError for an encrypted file.
-UNREADABLE = (
+FILE_READ_ERRORS = (
     OSError,
     ValueError,
     EOFError,

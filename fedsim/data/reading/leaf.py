@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.files import read
+from fedsim.data.reading.files import read_file_bytes
 
 
 @dataclass(frozen=True)
@@ -23,10 +23,10 @@ class LeafUsers:
     names: tuple[str, ...]
     x: npt.NDArray[np.float32]
     y: Ints
-    owners: Ints
+    user_indices: Ints
 
 
-def json_files(folder: Path) -> list[Path]:
+def list_json_files(folder: Path) -> list[Path]:
     """Return the JSON files directly inside a folder, sorted by name."""
     return sorted(path for path in folder.glob("*.json") if path.is_file()) if folder.is_dir() else []
 
@@ -62,7 +62,7 @@ def read_users(files: Sequence[Path], size: int, classes: int, max_users: int | 
 def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArray[np.float32], Ints]]:
     """Yield the name, features and labels of each user in one LEAF file. Users without examples are skipped."""
     try:
-        content: Any = json.loads(read(path))
+        content: Any = json.loads(read_file_bytes(path))
         users = [(str(name), content["user_data"][name]) for name in content["users"]]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         reason = f"lacks {error}" if isinstance(error, KeyError) else str(error)

@@ -20,7 +20,7 @@ _CHUNK_ROWS = 4096
 
 
 @dataclass(frozen=True, kw_only=True)
-class Statistics:
+class ChannelStatistics:
     """The mean and standard deviation of each input channel, with which the features are standardized."""
 
     mean: Annotated[tuple[float, ...], MinLen(1)]
@@ -28,7 +28,7 @@ class Statistics:
     std: Annotated[tuple[Annotated[float, Gt(0)], ...], MinLen(1)]
     """The standard deviation of each channel, on the same scale as `mean`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if `mean` and `std` have different lengths."""
         if len(self.mean) != len(self.std):
             yield "std", f"must have as many entries as `mean` ({len(self.mean)}), got {len(self.std)}"
@@ -41,11 +41,11 @@ class Statistics:
         return np.array(self.mean), np.array(self.std)
 
 
-Normalise = Statistics | Literal["channel"] | None
+Normalization = ChannelStatistics | Literal["channel"] | None
 """The type of `data.normalise`: given statistics, `channel` to compute them from the training set, or None."""
 
 
-def normalize_data(data: Partitioned, normalization: Normalise) -> Partitioned:
+def normalize_data(data: Partitioned, normalization: Normalization) -> Partitioned:
     """Return client data whose training and test features are standardized per channel, as (x - mean) / std.
 
     A channel is the first axis of an example: a color of an image, or one feature of a vector. `channel` computes the
@@ -61,7 +61,7 @@ def normalize_data(data: Partitioned, normalization: Normalise) -> Partitioned:
     if data.x.dtype == np.int64:
         raise ScenarioError("data.normalise: cannot be applied to token ids; remove it")
     channels = data.input_shape[0]
-    if isinstance(normalization, Statistics):
+    if isinstance(normalization, ChannelStatistics):
         mean, std = normalization.to_arrays(channels)
     else:
         mean, std = _measure_channels(data.x, data.order, data.divisor)

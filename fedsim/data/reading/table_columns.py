@@ -16,24 +16,24 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.arrays import BLURRED, find_imprecise_columns
-from fedsim.data.reading.frames import UNNAMED
+from fedsim.core.config.accepted import is_stored_input
+from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_imprecise_columns
+from fedsim.data.reading.frames import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.table_file import Column, TableFile
 from fedsim.plugins.suggestions import did_you_mean
-from fedsim.tabular.cells import matching_columns
+from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import normalize_text
 from fedsim.tabular.numbers import Mask, Vector, normalize_number
 
 Ints = npt.NDArray[np.int64]
-Missing = Literal["error", "drop", "impute"]
+MissingValuePolicy = Literal["error", "drop", "impute"]
 LabelValue = str | int | float | bool
 
 MAX_CATEGORIES = 1_000
 """The largest number of distinct values in a column that is one-hot encoded."""
-FEW_VALUES = 20
+MAX_NUMERIC_CATEGORIES = 20
 """A column of numbers with at most this many distinct values may hold categories."""
-MAX_LISTED = 12
+MAX_LISTED_NAMES = 12
 """The maximum number of column names or labels that an error message lists."""
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
 """A number with a percent or currency sign, or a negative number as accountants write it."""
@@ -91,7 +91,7 @@ class ParsedTable:
     ----------
     client : has values only for the rows of the first file.
     num_main_rows : the number of rows from the first file.
-    dropped : the reason for each column that is not used.
+    dropped_columns : the reason for each column that is not used.
     warnings : pairs of a key under `data` and a warning message.
     """
 
@@ -99,19 +99,19 @@ class ParsedTable:
     label: LabelColumn
     client: LabelColumn | None
     num_main_rows: int
-    dropped: Mapping[str, str]
+    dropped_columns: Mapping[str, str]
     warnings: tuple[tuple[str, str], ...]
 
 
 def format_names(names: Iterable[object]) -> str:
     """Join names with commas for a message. A long list is cut short with an ellipsis."""
     texts = [str(name) for name in names]
-    return ", ".join(texts[:MAX_LISTED]) + (", ..." if len(texts) > MAX_LISTED else "")
+    return ", ".join(texts[:MAX_LISTED_NAMES]) + (", ..." if len(texts) > MAX_LISTED_NAMES else "")
 
 
 def find_column(file: TableFile, name: str, key: str) -> int:
     """Return the index of a column. Raise ColumnError unless exactly one column has the name."""
-    matches = matching_columns(file.names, name)
+    matches = find_matching_columns(file.names, name)
     if len(matches) > 1:
         raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
     if not matches:
@@ -136,7 +136,7 @@ class TableParser:
     label: str | None
     client: str | None
     features: tuple[str, ...] | Literal["all"] | None
-    missing: Missing
+    missing: MissingValuePolicy
     rename_labels: Mapping[str, LabelValue]
     texts: Mapping[str, str] = field(default_factory=dict)
     _warnings: list[tuple[str, str]] = field(default_factory=list)
@@ -211,8 +211,8 @@ class TableParser:
             find_column(main, name, "path")  # Rejects a name that occurs twice.
             column = main.column(index)
             if not column.is_text.any() and np.isnan(column.values).all():
-                dropped |= {} if name.startswith(UNNAMED) else {name: "empty"}
-            elif name.startswith(UNNAMED):
+                dropped |= {} if name.startswith(UNNAMED_COLUMN_PREFIX) else {name: "empty"}
+            elif name.startswith(UNNAMED_COLUMN_PREFIX):
                 dropped[name] = "unnamed, like a saved index"
             elif self.features is None and column.is_text.any() and self._check_mostly_numeric(column) is None:
                 dropped[name] = f"text, as {_format_example_cell(column, int(column.is_text.argmax()))}"
@@ -271,8 +271,8 @@ class TableParser:
         present = column.values[~np.isnan(values)]
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
-        if find_imprecise_columns(present) and not is_accepted():
-            raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {BLURRED}")
+        if find_imprecise_columns(present) and not is_stored_input():
+            raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
         if _is_row_id(column.name, column.values[: self.files[0].num_rows]):
             self._warn_row_id(column.name)
         return FeatureColumn(column.name, values)
@@ -284,7 +284,7 @@ class TableParser:
         texts, codes = _find_distinct_cells(column.cells())
         first_rows = np.unique(codes, return_index=True)[1]
         numbers, is_text = column.values[first_rows], column.is_text[first_rows]
-        mark = "." if column.mark == "point" else ","
+        mark = "." if column.decimal_mark == "point" else ","
         has_decimals = np.array([bool(re.search(rf"[{mark}]|\d[eE]", text)) for text in texts])
         written, written_numbers = np.array(texts, object), numbers.copy()
         for old, new in self.rename_labels.items():
@@ -389,7 +389,7 @@ class TableParser:
 
 def has_few_values(num_distinct: int, num_rows: int) -> bool:
     """Return whether a column has so few distinct values that they may be categories."""
-    return num_distinct <= min(FEW_VALUES, num_rows / 2)
+    return num_distinct <= min(MAX_NUMERIC_CATEGORIES, num_rows / 2)
 
 
 def is_nearly_unique(num_distinct: int, num_rows: int) -> bool:

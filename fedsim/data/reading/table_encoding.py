@@ -50,7 +50,7 @@ class EncodedTable(Partitioned):
         }
 
 
-def encode(
+def encode_features(
     features: Sequence[FeatureColumn], train: Ints, *, impute: bool
 ) -> tuple[npt.NDArray[np.float32], tuple[ColumnEncoding, ...]]:
     """Impute and one-hot encode a table's columns. Return the feature matrix, and the encodings fitted on `train`.

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.data.reading.frames import UNNAMED, is_numeric, with_float_decimals
-from fedsim.tabular.cells import Dialect, TableCells, matching_columns, read_cells
+from fedsim.data.reading.frames import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric
+from fedsim.tabular.cells import Dialect, TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.header import name_key, normalize_text
+from fedsim.tabular.header import normalize_column_name, normalize_text
 from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector
 
 if TYPE_CHECKING:
@@ -31,19 +31,19 @@ class Column:
     values : the numbers, with 0 and 1 for false and true; NaN where a cell is missing or is text.
     is_text : a mask of the cells that are neither a number nor a missing value.
     cells : returns the cells as they were written.
-    mark : the decimal mark in `cells`.
+    decimal_mark : the decimal mark in `cells`.
     """
 
     name: str
     values: Vector
     is_text: Mask
     cells: Callable[[], list[str]]
-    mark: DecimalMark = "point"
+    decimal_mark: DecimalMark = "point"
 
     def concatenate(self, other: Column) -> Column:
         """Return a new column with the rows of `other` appended."""
         values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
-        return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.mark)
+        return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.decimal_mark)
 
 
 @dataclass(frozen=True)
@@ -88,13 +88,13 @@ def open_table(
     if is_parquet(path):
         return _open_parquet(path, [label, *features, *([client] if client else [])])
     cells = read_cells(path, [label], dialect, row_names=True)
-    if matching_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
+    if find_matching_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
         for row, count in cells.irregular.items():
             if count > len(cells.names):
                 message = f"has {count} cells, but there are {len(cells.names)} columns; quote cells with a delimiter"
                 raise ReadError(path, message, int(cells.lines[row]))
-    names = tuple(name or f"{UNNAMED}{index}" for index, name in enumerate(cells.names))
-    parser = NumberParser(cells, decimal, matching_columns(names, client) if client else ())
+    names = tuple(name or f"{UNNAMED_COLUMN_PREFIX}{index}" for index, name in enumerate(cells.names))
+    parser = NumberParser(cells, decimal, find_matching_columns(names, client) if client else ())
     column = partial(_parse_text_column, cells, parser, names)
     return TableFile(path, names, len(cells.lines), column, cells.get_column, cells.lines, cells.total_line)
 
@@ -107,7 +107,7 @@ def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[
         if {texts[row].strip().lower() for row in np.flatnonzero(is_text)} <= _BOOLEANS.keys():
             values = np.array([_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts])
             is_text = np.zeros_like(is_text)
-    return Column(names[index], values, is_text, written, numbers.mark)
+    return Column(names[index], values, is_text, written, numbers.decimal_mark)
 
 
 def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
@@ -118,10 +118,10 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
         frame = pd.read_parquet(path).rename(columns=str)
     except (OSError, ValueError, pyarrow.ArrowException) as error:
         raise ReadError(path, f"cannot be read as Parquet: {error}") from error
-    keys = set(map(name_key, wanted))
-    in_index = [name for name in frame.index.names if isinstance(name, str) and name_key(name) in keys]
+    keys = set(map(normalize_column_name, wanted))
+    in_index = [name for name in frame.index.names if isinstance(name, str) and normalize_column_name(name) in keys]
     in_index = [name for name in in_index if name not in frame.columns]
-    frame = with_float_decimals((frame.reset_index(in_index) if in_index else frame).infer_objects())
+    frame = convert_decimals_to_floats((frame.reset_index(in_index) if in_index else frame).infer_objects())
     names = tuple(map(normalize_text, frame.columns))
 
     def column(index: int) -> Column:

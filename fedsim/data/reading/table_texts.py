@@ -26,7 +26,7 @@ class TextTable(EncodedTable):
     texts: Mapping[str, Sequence[str]] = field(default_factory=dict)
     max_length: int | None = None
 
-    def with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
+    def replace_texts_with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
         """Return the table with the token ids `x` of all rows as features, and with the targets `y` if given."""
         assert self.test is not None, "a table always has a test set"
         rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)

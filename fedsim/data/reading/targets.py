@@ -16,13 +16,13 @@ import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.accepted import began_in_old_release
-from fedsim.core.data import Answers
+from fedsim.core.data import TargetArray
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data.partitioned import Partitioned
 
 Array = npt.NDArray[Any]
 Ints = npt.NDArray[np.int64]
-LARGEST_WHOLE = 2.0**53
+MAX_EXACT_FLOAT64_INTEGER = 2.0**53
 
 
 @dataclass(frozen=True)
@@ -32,27 +32,27 @@ class TrainingTargets:
     Attributes
     ----------
     y, y_test : the targets of the training set and the test set.
-    classes : the number of classes, or 0 for regression.
-    values : the original value of each label, if the labels were renumbered.
+    num_classes : the number of classes, or 0 for regression.
+    original_labels : the original value of each label, if the labels were renumbered.
     masked : whether some targets are -100, which the loss and the metrics ignore.
     """
 
-    y: Answers
-    y_test: Answers | None
-    classes: int
-    values: Ints | None = None
+    y: TargetArray
+    y_test: TargetArray | None
+    num_classes: int
+    original_labels: Ints | None = None
     masked: bool = False
 
     @property
-    def labels(self) -> bool:
+    def has_single_labels(self) -> bool:
         """Whether each example has a single class label, as opposed to a sequence or a regression target."""
-        return self.classes > 0 and self.y.ndim == 1
+        return self.num_classes > 0 and self.y.ndim == 1
 
 
-def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: bool = False) -> TrainingTargets:
+def interpret_targets(source: str, y: Array, y_test: Array | None, *, is_regression: bool = False) -> TrainingTargets:
     """Decide whether targets are classes or real numbers, and convert the training and test targets accordingly.
 
-    With `numbers`, they are always regression targets.
+    With `is_regression`, they are always regression targets.
 
     Raises
     ------
@@ -63,7 +63,7 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: b
         _require_finite(source, name, part)
     first, *others = parts.values()
     test = others[0] if others else None
-    if not numbers and all(map(_are_whole_numbers, parts.values())):
+    if not is_regression and all(map(_are_whole_numbers, parts.values())):
         integers = [part.astype(np.int64) for part in parts.values()]
         if first.ndim == 1:
             values = np.unique(np.concatenate(integers))
@@ -103,7 +103,7 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return filtered
 
 
-def as_numbers(data: Partitioned) -> Partitioned:
+def convert_to_regression(data: Partitioned) -> Partitioned:
     """Convert classification data to regression data, by replacing each class index with its original number.
 
     Raises
@@ -119,7 +119,7 @@ def as_numbers(data: Partitioned) -> Partitioned:
         )
     values = originals.astype(np.float32)
 
-    def restore(labels: Array) -> Answers:
+    def restore(labels: Array) -> TargetArray:
         return labels.astype(np.float32) if data.has_masked_targets else values[labels]
 
     y = restore(data.y)
@@ -169,7 +169,7 @@ def _squeeze_column(y: Array) -> Array:
 
 
 def _are_whole_numbers(y: Array) -> bool:
-    return y.dtype.kind != "f" or bool(((np.floor(y) == y) & (np.abs(y) <= LARGEST_WHOLE)).all())
+    return y.dtype.kind != "f" or bool(((np.floor(y) == y) & (np.abs(y) <= MAX_EXACT_FLOAT64_INTEGER)).all())
 
 
 def _require_finite(source: str, name: str, y: Array) -> None:

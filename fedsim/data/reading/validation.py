@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_within, split_own_test
+from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_within_clients, split_client_test_sets
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.windows import OverlappingWindows
 
-MOST_BYTES = 2 << 30
+MAX_GENERATED_BYTES = 2 << 30
 """The maximum size in bytes of generated data that is copied into memory to split off a validation set."""
 _CLIENTS_PER_CHUNK = 256
 """The number of clients whose examples are gathered at a time."""
@@ -47,13 +47,13 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
         is_train = from_end > np.where(sizes > 0, sizes + overlap, 0)[owners]
     else:
         is_train = np.zeros(len(owners), bool)
-        is_train[hold_out_within(owners, fraction, seed, "validation")] = True
+        is_train[hold_out_within_clients(owners, fraction, seed, "validation")] = True
         is_validation = ~is_train
-    test = loaded.take(loaded.order[is_validation])
+    test = loaded.select_examples(loaded.order[is_validation])
     for array in (test.x, test.y):
         if isinstance(array, np.ndarray):  # Lazy features have not been read.
             array.setflags(write=False)
-    return replace(split_own_test(loaded, is_train, is_validation), test=test)
+    return replace(split_client_test_sets(loaded, is_train, is_validation), test=test)
 
 
 def _load_into_memory(data: ClientData) -> Partitioned:
@@ -66,10 +66,10 @@ def _load_into_memory(data: ClientData) -> Partitioned:
     counts = data.num_examples
     sample = data.rows(np.zeros(1, np.int64), np.zeros((1, 1), np.int64))
     size = int(counts.sum()) * (sample.x.nbytes + sample.y.nbytes)
-    if size > MOST_BYTES:
+    if size > MAX_GENERATED_BYTES:
         raise ScenarioError(
             f"validation: the generated data would take {size / 2**30:.1f} GiB in memory; the limit is "
-            f"{MOST_BYTES >> 30} GiB, so use fewer clients or remove `validation`"
+            f"{MAX_GENERATED_BYTES >> 30} GiB, so use fewer clients or remove `validation`"
         )
     x: list[Any] = []
     y: list[Any] = []

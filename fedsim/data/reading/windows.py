@@ -27,7 +27,7 @@ class OverlappingWindows(Partitioned):
 
 
 @dataclass(frozen=True)
-class Windows:
+class WindowSplitter:
     """Splits each client's token sequence into fixed-length examples (windows) for next-token prediction.
 
     Attributes
@@ -41,7 +41,7 @@ class Windows:
     stride: int
     test_fraction: float
 
-    def cut(self, parts: Sequence[Ints], size: int, source: str) -> Partitioned:
+    def build_client_data(self, parts: Sequence[Ints], size: int, source: str) -> Partitioned:
         """Split each client's tokens into training and test windows, and return them as client data.
 
         `size` is the vocabulary size, and `source` names the text in error messages.

@@ -8,11 +8,11 @@ from pkgutil import iter_modules
 
 from fedsim.data.sources.source import Source
 
-__all__ = ["Source", "catalogue"]
+__all__ = ["Source", "get_catalog"]
 
 
 @cache
-def catalogue() -> dict[str, Source]:
+def get_catalog() -> dict[str, Source]:
     """Return the download information of every dataset that `fedsim data get` knows.
 
     Returns
@@ -21,7 +21,7 @@ def catalogue() -> dict[str, Source]:
 
     Examples
     --------
-    >>> catalogue()["mnist"].megabytes
+    >>> get_catalog()["mnist"].megabytes
     11.5
     """
     modules = (import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__))

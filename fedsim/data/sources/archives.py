@@ -13,7 +13,7 @@ from typing import IO
 from zipfile import ZipFile, is_zipfile
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.headers import UNREADABLE
+from fedsim.data.reading.headers import FILE_READ_ERRORS
 
 _AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
 
@@ -36,7 +36,7 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
         for member_path, stream in _open_members(archive, names):
             with open(into / names[member_path], "wb") as file:
                 shutil.copyfileobj(stream, file)
-    except (*UNREADABLE, tarfile.TarError) as error:
+    except (*FILE_READ_ERRORS, tarfile.TarError) as error:
         raise ScenarioError(f"{archive} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     if lacking := [name for name in members if not (into / name).exists()]:
         raise ScenarioError(f"{archive.name} lacks {', '.join(lacking)}; `fedsim data list` names the right files")

@@ -10,9 +10,9 @@ _BATCHES = (*(f"data_batch_{k}" for k in range(1, 6)), "test_batch")
 
 SOURCE = Source(
     name="cifar10",
-    about="color images, 32 x 32, 10 classes, 50,000 to train and 10,000 to test",
-    licence="see the publisher's terms",
-    origin="",
+    description="color images, 32 x 32, 10 classes, 50,000 to train and 10,000 to test",
+    license="see the publisher's terms",
+    package_name="",
     megabytes=170.1,
     command=(),
     files={},

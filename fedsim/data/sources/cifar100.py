@@ -8,9 +8,9 @@ from fedsim.data.sources.source import Source
 
 SOURCE = Source(
     name="cifar100",
-    about="color images, 32 x 32, 100 classes, 50,000 to train and 10,000 to test",
-    licence="see the publisher's terms",
-    origin="",
+    description="color images, 32 x 32, 100 classes, 50,000 to train and 10,000 to test",
+    license="see the publisher's terms",
+    package_name="",
     megabytes=168.5,
     command=(),
     files={},

@@ -14,9 +14,9 @@ _FILES = [
 
 SOURCE = Source(
     name="emnist",
-    about="handwritten digits and letters, 28 x 28, in six splits",
-    licence="see the publisher's terms",
-    origin="",
+    description="handwritten digits and letters, 28 x 28, in six splits",
+    license="see the publisher's terms",
+    package_name="",
     megabytes=561.8,
     command=(),
     files={},

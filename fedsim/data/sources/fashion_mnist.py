@@ -22,9 +22,9 @@ _OFFICIAL_CHECKSUMS = {
 
 SOURCE = Source(
     name="fashion-mnist",
-    about="articles of clothing, 28 x 28, 60,000 to train and 10,000 to test",
-    licence="MIT (Zalando SE)",
-    origin="Debian dataset-fashion-mnist",
+    description="articles of clothing, 28 x 28, 60,000 to train and 10,000 to test",
+    license="MIT (Zalando SE)",
+    package_name="Debian dataset-fashion-mnist",
     megabytes=30.9,
     command=("apt-get", "download", "dataset-fashion-mnist"),
     files={

@@ -28,7 +28,7 @@ class __legacy__:
 """A build backend that reports a package's name and version without looking at the package."""
 
 
-def run_client(command: Sequence[str], folder: Path, sdist_sha256: str = "") -> Path:
+def run_package_manager(command: Sequence[str], folder: Path, sdist_sha256: str = "") -> Path:
     """Run a download command of npm, apt-get or pip in a folder, and return the archive that it saves there.
 
     Parameters

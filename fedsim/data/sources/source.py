@@ -17,10 +17,10 @@ from pathlib import Path
 from fedsim.core import ScenarioError
 from fedsim.data.sources.archives import compute_checksum, extract
 from fedsim.data.sources.downloads import Download
-from fedsim.data.sources.packages import run_client
-from fedsim.system.portable import lock
+from fedsim.data.sources.packages import run_package_manager
+from fedsim.system.portable import lock_file
 
-SOURCES = ("publisher", "packages")
+DOWNLOAD_ORIGINS = ("publisher", "packages")
 """The places from which a dataset can be downloaded: the values of `--source` and `FEDSIM_DATA_SOURCE`."""
 MANIFEST = ".sha256.json"
 """The name of the file that records the checksums of the files unpacked from official downloads."""
@@ -35,8 +35,8 @@ class Source:
     Attributes
     ----------
     name : the dataset's name, as in `data: {dataset: ...}`.
-    about, licence : a description and the license, for `fedsim data list`.
-    origin : the package that contains the dataset; empty if there is none.
+    description, license : a description and the license, for `fedsim data list`.
+    package_name : the package that contains the dataset; empty if there is none.
     megabytes : the size of the download.
     command : the command line that downloads the package's archive into the current folder.
     files : for each file in the package, its path in the archive and its SHA-256, by its name in the cache.
@@ -46,15 +46,15 @@ class Source:
 
     Examples
     --------
-    >>> from fedsim.data.sources import catalogue
-    >>> catalogue()["mnist"].folder.name
+    >>> from fedsim.data.sources import get_catalog
+    >>> get_catalog()["mnist"].folder.name
     'mnist'
     """
 
     name: str
-    about: str
-    licence: str
-    origin: str
+    description: str
+    license: str
+    package_name: str
     megabytes: float
     command: Sequence[str]
     files: Mapping[str, tuple[str, str]]
@@ -65,10 +65,10 @@ class Source:
     @property
     def folder(self) -> Path:
         """The dataset's folder in the download cache."""
-        return cache_folder() / self.name
+        return get_cache_folder() / self.name
 
     @property
-    def is_here(self) -> bool:
+    def is_downloaded(self) -> bool:
         """Whether all of the dataset's files are in the download cache. Their checksums are not verified."""
         official = (
             [name for download in file_set for name in download.unpacked_names] for file_set in self._list_file_sets()
@@ -77,21 +77,21 @@ class Source:
             names and all((self.folder / name).is_file() for name in names) for names in (list(self.files), *official)
         )
 
-    def missing(self) -> str:
+    def describe_missing_download(self) -> str:
         """Return the error message for a scenario that uses the dataset before it is downloaded."""
         size = f"{self.megabytes:.0f} MB"
         return (
             f"{self.name} has not been downloaded; `fedsim data get {self.name}` fetches it ({size}) into {self.folder}"
         )
 
-    def whole(self) -> bool:
+    def has_valid_checksums(self) -> bool:
         """Return whether all of the dataset's files are in the download cache and have the right checksums."""
         with suppress(OSError, ValueError, AttributeError):
             if _has_files(self.folder, json.loads((self.folder / MANIFEST).read_text())):
-                return self.is_here
+                return self.is_downloaded
         return _has_files(self.folder, self._get_package_checksums())
 
-    def get(self, archive: Path | None = None, source: str | None = None) -> bool:
+    def download_to_cache(self, archive: Path | None = None, source: str | None = None) -> bool:
         """Download the dataset into the cache. An intact copy is never replaced, so its content hash does not change.
 
         Parameters
@@ -107,7 +107,7 @@ class Source:
         ------
         ScenarioError : the download fails, or a file is missing or has the wrong checksum.
         """
-        source, intact = self._choose_source(source), self.whole()
+        source, intact = self._choose_source(source), self.has_valid_checksums()
         if archive is None and intact:
             return False
         try:
@@ -132,11 +132,13 @@ class Source:
 
     def _choose_source(self, source: str | None) -> str:
         chosen = source or os.environ.get("FEDSIM_DATA_SOURCE") or "publisher"
-        if chosen not in SOURCES:
+        if chosen not in DOWNLOAD_ORIGINS:
             key = "--source" if source else "FEDSIM_DATA_SOURCE"
-            raise ScenarioError(f"{key}: must be {' or '.join(SOURCES)}, got {chosen!r}")
+            raise ScenarioError(f"{key}: must be {' or '.join(DOWNLOAD_ORIGINS)}, got {chosen!r}")
         if source == "publisher" and not self.downloads:
-            raise ScenarioError(f"--source: {self.name} is available only from {self.origin}; use --source packages")
+            raise ScenarioError(
+                f"--source: {self.name} is available only from {self.package_name}; use --source packages"
+            )
         return chosen if self.downloads else "packages"
 
     def _list_file_sets(self) -> list[Sequence[Download]]:
@@ -157,7 +159,7 @@ class Source:
         staging.mkdir(exist_ok=True)
         descriptor = os.open(staging, os.O_RDONLY)
         try:
-            lock(descriptor)
+            lock_file(descriptor)
             for name in ("new", "old"):
                 shutil.rmtree(staging / name, ignore_errors=True)
             try:
@@ -189,7 +191,7 @@ class Source:
             with suppress(ScenarioError):  # An interrupted download left only a part of the archive.
                 self._unpack_package(earlier, into)
                 return
-        archive = run_client(self.command, folder, self.sdist_sha256)
+        archive = run_package_manager(self.command, folder, self.sdist_sha256)
         try:
             self._unpack_package(archive, into)
         except ScenarioError:
@@ -236,10 +238,10 @@ class Source:
                 _unpack_official(file_set, files, into)
                 return
         lacking = [download.name for download in self.downloads if not (folder / download.name).is_file()]
-        raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.origin}'}")
+        raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.package_name}'}")
 
 
-def cache_folder() -> Path:
+def get_cache_folder() -> Path:
     """Return the folder of downloaded datasets: `FEDSIM_DATA`, or `fedsim` in the user's cache folder."""
     configured = os.environ.get("FEDSIM_DATA")
     if configured:

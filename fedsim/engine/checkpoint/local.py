@@ -30,7 +30,7 @@ import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.formats import VersionedFormat
-from fedsim.core.state import OUTLINE, UnsavableError, flatten, pack_state, restore, save_arrays
+from fedsim.core.state import OUTLINE, UnsavableError, flatten_state, pack_state, restore_state, save_arrays
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder, check_path
 from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
@@ -42,9 +42,9 @@ def _migrate_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
 
 
 CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_migrate_format_1,))
-FORMAT = CHECKPOINT_FORMAT.version
-FOLDER = "checkpoints"
-MANIFEST, STATE = "manifest.json", "state.npz"
+FORMAT_VERSION = CHECKPOINT_FORMAT.version
+CHECKPOINT_FOLDER = "checkpoints"
+MANIFEST_FILE, STATE_FILE = "manifest.json", "state.npz"
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Manifest:
 class VerifiedCheckpoint:
     """A checkpoint whose files are complete and match the hashes in its manifest."""
 
-    place: Path | CheckpointURL
+    location: Path | CheckpointURL
     manifest: Manifest
     arrays: Mapping[str, npt.NDArray[Any]] | None = None
 
@@ -86,10 +86,10 @@ class VerifiedCheckpoint:
 
     def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
         """Return the saved server state as arrays by name, from the checkpoint's file state.npz."""
-        if isinstance(self.place, CheckpointURL):
-            assert self.arrays is not None, "`check` reads the arrays of a remote checkpoint"
+        if isinstance(self.location, CheckpointURL):
+            assert self.arrays is not None, "`verify_checkpoint` reads the arrays of a remote checkpoint"
             return self.arrays
-        with np.load(self.place / STATE, allow_pickle=False) as arrays:
+        with np.load(self.location / STATE_FILE, allow_pickle=False) as arrays:
             return dict(arrays)
 
     def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
@@ -106,17 +106,17 @@ class VerifiedCheckpoint:
         """
         try:
             arrays = self.read_arrays()
-            return restore(
+            return restore_state(
                 template if OUTLINE in arrays else _drop_unsaved_probe_rules(template, arrays), arrays, modules
             )
         except KeyError as error:
             raise NoCheckpointError(
-                f"{self.place}: the checkpoint lacks {error.args[0]}, because another fedsim version wrote it; "
+                f"{self.location}: the checkpoint lacks {error.args[0]}, because another fedsim version wrote it; "
                 "start a new run"
             ) from error
         except (OSError, ValueError, TypeError, AttributeError, EOFError, BadZipFile) as error:
             raise NoCheckpointError(
-                f"{self.place}: {STATE} does not match this run's state ({error}); start a new run"
+                f"{self.location}: {STATE_FILE} does not match this run's state ({error}); start a new run"
             ) from error
 
 
@@ -131,17 +131,17 @@ def _drop_unsaved_probe_rules(template: Any, arrays: Mapping[str, npt.NDArray[An
     saved_states = {
         tag: state
         for tag, state in progress.compared_rule_states.items()
-        if flatten(state, f"progress.shadows.{tag}").keys() <= arrays.keys()
+        if flatten_state(state, f"progress.shadows.{tag}").keys() <= arrays.keys()
     }
     return replace(template, progress=replace(progress, compared_rule_states=saved_states))
 
 
-def folder_name(round: int) -> str:
+def format_folder_name(round: int) -> str:
     """Return the name of a checkpoint's folder. The names sort by round."""
     return f"round-{round:08d}"
 
 
-def write(
+def write_checkpoint(
     base: Path | CheckpointURL,
     state: Any,
     write_nodes: Callable[[Path | CheckpointURL], Digests],
@@ -151,8 +151,8 @@ def write(
     scenario_hash: str,
     versions: Mapping[str, str],
     keep: int,
-    found: Mapping[str, Any],
-    at: Callable[[str], None] = lambda step: None,
+    latest_results: Mapping[str, Any],
+    on_step: Callable[[str], None] = lambda step: None,
 ) -> None:
     """Write a checkpoint of a run, and delete old checkpoints.
 
@@ -169,29 +169,29 @@ def write(
     ------
     DiskError : the checkpoint cannot be written. Earlier checkpoints are not affected.
     """
-    manifest = Manifest(FORMAT, run, round, scenario_hash, versions, {}, found)
+    manifest = Manifest(FORMAT_VERSION, run, round, scenario_hash, versions, {}, latest_results)
     if isinstance(base, CheckpointURL):
-        _write_remote(base, state, write_nodes, manifest, keep, at)
+        _write_remote(base, state, write_nodes, manifest, keep, on_step)
         return
-    final = base / folder_name(round)
+    final = base / format_folder_name(round)
     if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
         try:
-            check(final, run, scenario_hash)
+            verify_checkpoint(final, run, scenario_hash)
             return
         except NoCheckpointError:
             shutil.rmtree(final)
     base.mkdir(parents=True, exist_ok=True)
-    at("checkpoint.open")
+    on_step("checkpoint.open")
     with atomic_folder(final) as folder:
-        save_arrays(folder / STATE, _pack_state(state))
-        at("checkpoint.nodes")
+        save_arrays(folder / STATE_FILE, _pack_state(state))
+        on_step("checkpoint.nodes")
         write_nodes(folder)
         # The hashes are computed from the disk, so that they cover the hosts' files too.
         manifest = replace(manifest, files=hash_files(folder))
-        at("checkpoint.manifest")
-        (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
-        at("checkpoint.rename")
-    at("checkpoint.prune")
+        on_step("checkpoint.manifest")
+        (folder / MANIFEST_FILE).write_text(json.dumps(asdict(manifest), indent=1))
+        on_step("checkpoint.rename")
+    on_step("checkpoint.prune")
     # Later checkpoints may exist from before a rollback. They are still valid, so they stay.
     earlier = sorted(path for path in base.glob("round-*") if path.name < final.name)
     for old in earlier[: max(0, len(earlier) - (keep - 1))]:  # The new one counts toward `keep`.
@@ -221,27 +221,27 @@ def _write_remote(
 
     A checkpoint counts only if it has a manifest, so the manifest is written last and deleted first.
     """
-    final = base / folder_name(manifest.round)
-    final.remove(MANIFEST)  # This also removes the files of an interrupted attempt.
+    final = base / format_folder_name(manifest.round)
+    final.remove(MANIFEST_FILE)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
-        save_arrays(folder / STATE, _pack_state(state))
+        save_arrays(folder / STATE_FILE, _pack_state(state))
         on_step("checkpoint.nodes")
         files = final.upload(folder) | write_nodes(final)
         on_step("checkpoint.manifest")
-        (folder / STATE).unlink()  # It is already uploaded, and only the manifest remains.
-        (folder / MANIFEST).write_text(json.dumps(asdict(replace(manifest, files=files)), indent=1))
+        (folder / STATE_FILE).unlink()  # It is already uploaded, and only the manifest remains.
+        (folder / MANIFEST_FILE).write_text(json.dumps(asdict(replace(manifest, files=files)), indent=1))
         final.upload(folder)
     on_step("checkpoint.prune")
-    earlier = [name for name in base.list_names() if name < folder_name(manifest.round)]
-    complete = [name for name in earlier if (base / name).has_file(MANIFEST)]  # The others were interrupted.
+    earlier = [name for name in base.list_names() if name < format_folder_name(manifest.round)]
+    complete = [name for name in earlier if (base / name).has_file(MANIFEST_FILE)]  # The others were interrupted.
     retained = complete[max(0, len(complete) - (keep - 1)) :]
     for name in earlier:
         if name not in retained:
-            (base / name).remove(MANIFEST)
+            (base / name).remove(MANIFEST_FILE)
 
 
-def check(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
+def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
     """Verify a checkpoint's manifest and the hash of every file, and return the checkpoint.
 
     Raises
@@ -255,8 +255,8 @@ def check(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -
             path = Path(name) / str(location).rpartition("/")[2]
             path.mkdir()
             location.download(path)
-            saved = check(path, run, scenario_hash)
-            with np.load(path / STATE, allow_pickle=False) as arrays:
+            saved = verify_checkpoint(path, run, scenario_hash)
+            with np.load(path / STATE_FILE, allow_pickle=False) as arrays:
                 return VerifiedCheckpoint(location, saved.manifest, dict(arrays))
     path = location
 
@@ -264,8 +264,8 @@ def check(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -
         return NoCheckpointError(f"checkpoint {path.name} rejected: {reason}")
 
     try:
-        raw = json.loads((path / MANIFEST).read_text(encoding="utf-8"))
-        CHECKPOINT_FORMAT.check(raw["format"], path)
+        raw = json.loads((path / MANIFEST_FILE).read_text(encoding="utf-8"))
+        CHECKPOINT_FORMAT.check_version(raw["format"], path)
         raw = CHECKPOINT_FORMAT.upgrade(raw, path)
         files = {name: (str(digest), int(size)) for name, (digest, size) in raw["files"].items()}
         manifest = Manifest(**{**raw, "round": int(raw["round"]), "files": files})
@@ -277,8 +277,8 @@ def check(location: Path | CheckpointURL, run: str | None, scenario_hash: str) -
         raise rejection(f"it belongs to run {manifest.run}, not to {run}")
     if manifest.scenario_hash != scenario_hash:
         raise rejection("it belongs to another scenario")
-    if STATE not in manifest.files or folder_name(manifest.round) != path.name:
-        raise rejection(f"its manifest does not match the folder: wrong round, or no entry for {STATE}")
+    if STATE_FILE not in manifest.files or format_folder_name(manifest.round) != path.name:
+        raise rejection(f"its manifest does not match the folder: wrong round, or no entry for {STATE_FILE}")
     for name, (digest, size) in manifest.files.items():
         if "/" in name or "\0" in name or len(name) > 255:  # A manifest must not name a file outside the folder.
             raise rejection(f"its manifest names {name[:40]!r}, which is not a valid file name")
@@ -310,7 +310,7 @@ def find_newest_checkpoint(
     reasons = []
     for path in reversed(list_checkpoints(base)):
         try:
-            saved = check(path, run, scenario_hash)
+            saved = verify_checkpoint(path, run, scenario_hash)
         except NoCheckpointError as error:
             reasons.append(str(error))
             warn(str(error))
@@ -322,7 +322,7 @@ def find_newest_checkpoint(
     return None
 
 
-def check_base_folder(base: Path) -> Path:
+def check_checkpoint_folder(base: Path) -> Path:
     """Check that a path can be a folder for checkpoints, and return it.
 
     Raises
@@ -342,7 +342,9 @@ def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
     """Return the locations of all checkpoints in ascending order of rounds, without verifying them."""
     if isinstance(base, CheckpointURL):
         return [
-            base / name for name in base.list_names() if name.startswith("round-") and (base / name).has_file(MANIFEST)
+            base / name
+            for name in base.list_names()
+            if name.startswith("round-") and (base / name).has_file(MANIFEST_FILE)
         ]
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedsim.engine.checkpoint.local import FOLDER, check_base_folder
+from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER, check_checkpoint_folder
 from fedsim.metrics.outputs import resolve_output_path
 from fedsim.scenario import Scenario
 from fedsim.system.remote_folder import CheckpointURL, is_url
@@ -14,10 +14,10 @@ def locate_checkpoints(scenario: Scenario, folder: Path, run: str) -> Path | Che
     """Return the location of a run's checkpoints: in the run folder, in another folder, or at a URL."""
     path = scenario.checkpoint and scenario.checkpoint.path
     if not path:
-        return folder / FOLDER
+        return folder / CHECKPOINT_FOLDER
     if is_url(path):
-        return CheckpointURL(path).check() / run
-    return check_base_folder(resolve_output_path(path.removeprefix("file://"), folder) / run)
+        return CheckpointURL(path).check_protocol() / run
+    return check_checkpoint_folder(resolve_output_path(path.removeprefix("file://"), folder) / run)
 
 
 def check_checkpoint_path(scenario: Scenario) -> None:

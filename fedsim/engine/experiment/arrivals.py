@@ -7,22 +7,22 @@ from itertools import islice
 
 import numpy as np
 
-from fedsim.core import Process, ScenarioError, World
-from fedsim.core.config.inputs import place_of
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.config.inputs import resolve_path
 from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.buffered.file import read_arrivals
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.buffered.recorded import build_listed_schedule
 from fedsim.participation.buffered.simulated import SimulatedSchedule
-from fedsim.participation.environment import Environment
+from fedsim.participation.environment import ParticipationSimulator
 from fedsim.participation.faults import Faults
 
-CHECKED_UPDATES = 20_000
+MAX_CHECKED_ARRIVALS = 20_000
 """The number of arrivals of a simulated schedule that are checked before training."""
 
 
 def build_arrival_schedule(
-    server: BufferedServer, environment: Environment, world: World, faults: Faults | None
+    server: BufferedServer, environment: ParticipationSimulator, world: EnvironmentInfo, faults: Faults | None
 ) -> ArrivalSchedule:
     """Return the schedule on which client updates arrive at an asynchronous server.
 
@@ -33,17 +33,19 @@ def build_arrival_schedule(
     ------
     ScenarioError : the scenario's `server` section does not fit the number of clients.
     """
-    if problems := [f"server.{key}: {message}" for key, message in server.problems_in(world)]:
+    if problems := [f"server.{key}: {message}" for key, message in server.find_problems_in(world)]:
         raise ScenarioError("\n".join(problems))
     if server.file is not None:
-        return read_arrivals(place_of(server.file, world.folder), world.num_clients).drop_stale(server.max_staleness)
+        return read_arrivals(resolve_path(server.file, world.folder), world.num_clients).drop_stale_updates(
+            server.max_staleness
+        )
     assert environment.clock is not None, "a buffered server always has a clock"
     mean_clock, all_clients = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
     durations = mean_clock.compute_completion_seconds(
-        1, all_clients, environment.steps, *environment.count_message_bytes(1)
+        1, all_clients, environment.local_steps, *environment.count_message_bytes(1)
     )
     if server.arrivals is not None:
-        return build_listed_schedule(server.arrivals, durations).drop_stale(server.max_staleness)
+        return build_listed_schedule(server.arrivals, durations).drop_stale_updates(server.max_staleness)
     return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)
 
 
@@ -53,12 +55,12 @@ def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
         probabilities = schedule.process.probabilities
         if probabilities is not None and not probabilities.any():
             raise ScenarioError("server.buffer: the buffer can never fill, because no client is ever available")
-        rounds = min(rounds, 1 + CHECKED_UPDATES // (schedule.server.buffer or 1))
+        rounds = min(rounds, 1 + MAX_CHECKED_ARRIVALS // (schedule.server.buffer or 1))
     for _ in islice(schedule.steps(), rounds):
         continue
 
 
-def repeats_process(server: BufferedServer, process: Process) -> bool:
+def has_synchronous_arrivals(server: BufferedServer, process: ParticipationProcess) -> bool:
     """Return whether the listed `server.arrivals` amount to synchronous training.
 
     They do if each server step receives exactly the clients that `process` samples for that round, without staleness.

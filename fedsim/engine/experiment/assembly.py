@@ -9,42 +9,42 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.clients.sketch import EXACT
+from fedsim.clients.sketch import MAX_UNPROJECTED_SIZE
 from fedsim.core import (
     ClientData,
     FedsimError,
     Population,
     Rule,
     ScenarioError,
-    Targets,
+    TargetSpec,
 )
-from fedsim.core.config.accepted import began_in_old_release, is_accepted
+from fedsim.core.config.accepted import began_in_old_release, is_stored_input
 from fedsim.core.config.inputs import HashedInput, require_unchanged
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
-from fedsim.data.reading.arrays import channels_last
-from fedsim.data.reading.targets import as_numbers, require_binary_targets
+from fedsim.data.reading.arrays import detect_channels_last
+from fedsim.data.reading.targets import convert_to_regression, require_binary_targets
 from fedsim.engine.experiment import uplink
-from fedsim.engine.experiment.arrivals import check_arrival_schedule, repeats_process
-from fedsim.engine.experiment.components import Experiment, build_world
+from fedsim.engine.experiment.arrivals import check_arrival_schedule, has_synchronous_arrivals
+from fedsim.engine.experiment.components import Experiment, build_environment_info
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.models import Model
-from fedsim.models.config import OwnModule
+from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
-from fedsim.models.lora.factors import Adapters, find_paused_entries
-from fedsim.participation.devices import Devices, build_environment
-from fedsim.participation.environment import local_steps
-from fedsim.participation.held_out import WithoutHeldOut, draw_held_out
+from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
+from fedsim.participation.devices import Devices, build_process_and_clock
+from fedsim.participation.environment import count_local_steps
+from fedsim.participation.held_out import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.redraw import is_independent_bernoulli, make_cohort_sampler
-from fedsim.scenario import Scenario, placed, read_inputs
-from fedsim.scenario.checks.probe import find_probe_obstacle
+from fedsim.scenario import Scenario, add_source_locations, hash_input_files
+from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
-from fedsim.task import Loss, usual_loss
+from fedsim.task import Loss, choose_default_loss
 
 
-def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
+def compute_objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
     """Return the weight of each client in the training objective.
 
     Parameters
@@ -58,7 +58,7 @@ def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.in
 
     Examples
     --------
-    >>> objective_weights("examples", np.array([1, 3]))
+    >>> compute_objective_weights("examples", np.array([1, 3]))
     array([0.25, 0.75])
     """
     if weights == "uniform":
@@ -67,7 +67,7 @@ def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.in
     return shares
 
 
-def build(
+def build_experiment(
     scenario: Scenario, data: ClientData | None = None, inputs: Sequence[HashedInput] | None = None
 ) -> Experiment:
     """Load a scenario's data and build the components of its run. Nothing is trained, and no worker is started.
@@ -93,19 +93,19 @@ def build(
     >>> from fedsim.scenario import from_dict
     >>> data = {"dataset": "quadratic", "centers": [[0.0], [2.0]]}
     >>> scenario = from_dict({"name": "demo", "rounds": 1, "data": data, "model": {"name": "point", "init": [0.0]}})
-    >>> build(scenario).population.weights
+    >>> build_experiment(scenario).population.weights
     array([0.5, 0.5])
     """
     try:
         reject_edited_plugins(scenario)
-        hashed_inputs = read_inputs(scenario, inputs or ())
+        hashed_inputs = hash_input_files(scenario, inputs or ())
         if inputs is not None:
             require_unchanged(inputs, hashed_inputs, "since this run was planned")
         experiment = _build(scenario, data, hashed_inputs)
         require_unchanged(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
-        raise placed(scenario, error) from error
+        raise add_source_locations(scenario, error) from error
     except FedsimError:
         raise
     except Exception as error:
@@ -120,15 +120,15 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         from fedsim.engine.experiment.pretrained_data import prepare_data  # It imports transformers.
 
         data = prepare_data(scenario.model, data)
-    if data.input_fields is not None and not isinstance(scenario.model, OwnModule):
+    if data.input_fields is not None and not isinstance(scenario.model, CustomModel):
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
             f"({', '.join(data.input_fields.columns)}); use a custom model or `huggingface`, or give one array as x"
         )
     loss = None if scenario.task is None else scenario.task.loss
-    if loss is not None and loss.answers == "numbers":
-        data = as_numbers(data)
-    if loss is not None and loss.answers == "yes or no":
+    if loss is not None and loss.model_output_kind == "numbers":
+        data = convert_to_regression(data)
+    if loss is not None and loss.model_output_kind == "yes or no":
         require_binary_targets(data)
     if scenario.model.tokens and data.x.dtype != np.int64:
         raise ScenarioError(
@@ -137,10 +137,12 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         )
     if scenario.model.tokens:
         _check_vocabulary(scenario.model, data, loss)
-    uses_channels = scenario.model.convolves or scenario.client.augment or getattr(scenario.data, "normalise", None)
+    uses_channels = (
+        scenario.model.is_convolutional or scenario.client.augment or getattr(scenario.data, "normalise", None)
+    )
     # The data of a stored run was already accepted when the run began.
-    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_accepted()
-    if uses_channels and is_layout_unset and channels_last(data.input_shape):
+    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_stored_input()
+    if uses_channels and is_layout_unset and detect_channels_last(data.input_shape):
         text = (
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
         )
@@ -154,8 +156,10 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
 
 def _check_vocabulary(model: Model, data: Partitioned, loss: Loss | None) -> None:
     """Reject tokens outside the model's vocabulary. Of lazy data, only the first examples are checked."""
-    targets = Targets.of(data)
-    vocabulary_size = getattr(model, "vocabulary", None) or (loss or usual_loss(targets)).outputs(targets)
+    targets = TargetSpec.from_data(data)
+    vocabulary_size = getattr(model, "vocabulary", None) or (loss or choose_default_loss(targets)).count_output_units(
+        targets
+    )
     parts = [data.x] if data.test is None else [data.x, data.test.x]
     parts = [x[:256] for x in parts] if isinstance(data, LazyData) else parts
     min_id, max_id = min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
@@ -178,33 +182,35 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         )
     if data is None:
         data = scenario.load_data()
-    scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
+    scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data(scenario, data)
-    world = build_world(scenario, data, inputs)
+    world = build_environment_info(scenario, data, inputs)
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
-    server = scenario.buffered
+    server = scenario.buffered_server
     devices = Devices() if scenario.devices is None and server is not None else scenario.devices
-    process, clock = build_environment(scenario.participation, devices, world)
+    process, clock = build_process_and_clock(scenario.participation, devices, world)
     strategy = scenario.strategy
-    if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
+    if strategy.name == "stock" and (nodes := scenario.count_nodes(data.num_clients)) != data.num_clients:
         text = f"a built-in Flower strategy needs one client per node; write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
     # If the clients' speeds decide who takes part, the participation probabilities are unknown.
     depends_on_speed = (clock is not None and clock.can_drop_clients) or (
-        server is not None and not repeats_process(server, process)
+        server is not None and not has_synchronous_arrivals(server, process)
     )
     probabilities = None if depends_on_speed else process.probabilities
     if probabilities is not None and scenario.faults is not None:
-        probabilities = probabilities * scenario.faults.replying  # p_i is the probability that a client replies.
-    weights = objective_weights(strategy.weights, data.num_examples)
+        probabilities = (
+            probabilities * scenario.faults.success_probability
+        )  # p_i is the probability that a client replies.
+    weights = compute_objective_weights(strategy.weights, data.num_examples)
     if scenario.evaluate.held_out is not None:
-        held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)
-        process = WithoutHeldOut(process, held_out)
+        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+        process = ProcessWithoutHeldOutClients(process, held_out)
         weights = np.where(held_out, 0.0, weights / weights[~held_out].sum())
     is_bernoulli = is_independent_bernoulli(scenario.participation) and not depends_on_speed
     # A Flower app decides its own number of local steps.
-    steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
+    steps = None if scenario.client.app is not None else count_local_steps(scenario.client, data)
     population = Population(
         data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, scenario.client
     )
@@ -228,7 +234,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
             )
         make_cohort_sampler(scenario.participation, world, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
-        strategy.graph(world, 1)  # Read the graph's file now, while `build` checks for changes.
+        strategy.get_graph(world, 1)  # Read the graph's file now, while `build_experiment` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
     if scenario.stop is not None and scenario.stop.metric is not None:
         reason = explain_missing_metric(experiment, scenario.stop.metric)
@@ -237,22 +243,24 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
     if experiment.task is not None:
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
-    if experiment.uplink is not None:
-        changes = uplink.sends_changes(strategy.rule, population)
-        uplink.check(experiment.uplink.codec, uplink.count_uploaded_numbers(scenario, size), changes=changes)
-    if experiment.adapters is not None:
-        _check_adapters(experiment.adapters, scenario)
+    if experiment.uplink_plan is not None:
+        changes = uplink.sends_memory_differences(strategy.rule, population)
+        uplink.check_codec(
+            experiment.uplink_plan.codec, uplink.count_uploaded_numbers(scenario, size), sends_differences=changes
+        )
+    if experiment.lora_adapters is not None:
+        _check_adapters(experiment.lora_adapters, scenario)
     if server is not None:
-        check_arrival_schedule(experiment.arrivals, scenario.rounds)
-    _ = experiment.judge  # This raises an error if per-client evaluation is not possible.
+        check_arrival_schedule(experiment.arrival_schedule, scenario.rounds)
+    _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         _check_probe(strategy, population, size, strategy.name)
     return experiment
 
 
-def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
+def _check_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
-    if adapters.lora.moves_base and len(adapters.layers) < len(adapters.base_shapes):
+    if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.base_shapes):
         raise ScenarioError(
             f"model.lora.method: {adapters.lora.method} needs both factors of every layer on the server, but some are "
             "private; keep only other parameters private, or use method: fedit"
@@ -260,18 +268,18 @@ def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
     for round in (1, 2):
         paused = find_paused_entries(adapters.lora, adapters.layout, round)
         if paused is not None and scenario.uplink is not None:
-            uplink.check(scenario.uplink, int((~paused).sum()))
+            uplink.check_codec(scenario.uplink, int((~paused).sum()))
 
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
     """Raise ScenarioError if the bias/variance probe cannot measure the updates of this aggregation rule."""
-    text = find_probe_obstacle(rule, population)
+    text = explain_unsupported_probe(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")
-    correction = rule.corrected_by()
+    correction = rule.get_correction()
     linear = rule.linear and (correction is None or correction.linear)
-    if not linear and size > EXACT:
+    if not linear and size > MAX_UNPROJECTED_SIZE:
         raise ScenarioError(
             f"probe: {name} is not linear in the clients' updates, so it cannot be probed with random "
-            f"projections; use a model with at most {EXACT} parameters (this one has {size}), or remove `probe`"
+            f"projections; use a model with at most {MAX_UNPROJECTED_SIZE} parameters (this one has {size}), or remove `probe`"
         )

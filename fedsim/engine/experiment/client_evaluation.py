@@ -18,23 +18,23 @@ from fedsim.clients.client_evaluation import (
     select_client_test_data,
     summarize_distribution,
 )
-from fedsim.clients.evaluation import Evaluator, Runner, rename_to_metrics
+from fedsim.clients.evaluation import EvaluationRunner, Evaluator, rename_to_metrics
 from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.rng import Mask
-from fedsim.core.segments import Segments
+from fedsim.core.segments import ParameterRoles
 from fedsim.metrics.client_scores import ClientScores, group_by_absence
-from fedsim.metrics.metric import GROUPS_OF_KIND, SPREAD
-from fedsim.participation.held_out import draw_held_out
+from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
+from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
 
-Models = Sequence[tuple[Parameters, Ids | None]]
+ServerModels = Sequence[tuple[Parameters, Ids | None]]
 """The server's models, each with the ids of the clients that use it; None stands for all clients."""
 
 
 @dataclass(frozen=True)
-class NodeScores:
+class PersonalScores:
     """The scores of the clients' personal models, which only the workers that hold these models can compute.
 
     Attributes
@@ -65,42 +65,46 @@ class ClientEvaluation:
     evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
     """
 
-    clients: ClientEvaluator
+    evaluator: ClientEvaluator
     probabilities: Vector | None
     description: Mapping[str, Any]
-    held_out: Mask
-    has_own_models: bool = False
-    last_seen: bool = False
+    is_held_out: Mask
+    has_personal_models: bool = False
+    evaluates_last_trained: bool = False
 
     def evaluate(
         self,
-        models: Models,
+        models: ServerModels,
         round: int,
-        run: Runner | None = None,
+        run: EvaluationRunner | None = None,
         last_rounds: Ids | None = None,
-        from_nodes: NodeScores | None = None,
+        from_nodes: PersonalScores | None = None,
     ) -> tuple[dict[str, float], ClientScores]:
         """Evaluate each client with the model that it uses. Return the metrics by name, and the clients' scores.
 
         `last_rounds` (N,) is the last round in which each client took part, or 0. By default no client has taken part.
         """
-        ids, metric, trains = self.clients.clients, self.clients.metric, ~self.held_out
+        ids, metric, trains = self.evaluator.clients, self.evaluator.metric, ~self.is_held_out
         last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
         values = {"client": self._compute_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
-        if from_nodes is not None and self.has_own_models:
+        if from_nodes is not None and self.has_personal_models:
             values["personal"] = from_nodes.personal
-        elif self.clients.personal is not None:
+        elif self.evaluator.fine_tuning is not None:
             values["personal"] = self._compute_per_client(
                 models, partial(ClientEvaluator.evaluate_fine_tuned, round=round, run=run)
             )
-        if from_nodes is not None and self.last_seen:
+        if from_nodes is not None and self.evaluates_last_trained:
             values["last_seen"] = from_nodes.last_seen
         # A client that has never trained gets a model of its own only by fine-tuning.
-        counted = {"client": trains, "personal": seen if self.clients.personal is None else trains, "last_seen": seen}
+        counted = {
+            "client": trains,
+            "personal": seen if self.evaluator.fine_tuning is None else trains,
+            "last_seen": seen,
+        }
         absence = np.where(last > 0, round - last, np.nan)
         scores = ClientScores(metric.name, ids, values, counted, absence, self.probabilities)
-        metrics = self._summarize(scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.held_out})
+        metrics = self._summarize(scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.is_held_out})
         for number, (_, members) in enumerate(models):
             if members is not None and len(group_scores := values["client"][np.isin(ids, members) & trains]):
                 metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
@@ -108,56 +112,60 @@ class ClientEvaluation:
 
     def _summarize(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
         """Return statistics of the per-client scores by metric name. Statistics of empty client groups are left out."""
-        metrics, trains = dict[str, float](), ~self.held_out
+        metrics, trains = dict[str, float](), ~self.is_held_out
         for kind, values in scores.values.items():
-            prefix, counted = f"{kind}_{scores.metric}", scores.get_counted(kind)
-            metrics |= summarize_distribution(prefix, counted, self.clients.metric.better)
+            prefix, counted = f"{kind}_{scores.metric}", scores.get_included_values(kind)
+            metrics |= summarize_distribution(prefix, counted, self.evaluator.metric.better)
             if self.probabilities is not None:
                 metrics |= average_by_participation_decile(prefix, counted[trains], self.probabilities[trains])
-            for key in GROUPS_OF_KIND[kind]:
+            for key in GROUPS_BY_MODEL_KIND[kind]:
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
-            for lengths, mean in group_by_absence(counted, scores.absence).items() if kind != "client" else ():
+            for lengths, mean in group_by_absence(counted, scores.rounds_absent).items() if kind != "client" else ():
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
         return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._reported_client_groups}
 
-    def _compute_per_client(self, models: Models, evaluate: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
+    def _compute_per_client(
+        self, models: ServerModels, evaluate: Callable[[ClientEvaluator, Parameters], Vector]
+    ) -> Vector:
         """Return one value per evaluated client, computed with the model that this client uses."""
-        scores = np.zeros(len(self.clients.clients))
+        scores = np.zeros(len(self.evaluator.clients))
         for params, members in models:
             if members is None:
-                return evaluate(self.clients, params)
-            uses_model = np.isin(self.clients.clients, members)
+                return evaluate(self.evaluator, params)
+            uses_model = np.isin(self.evaluator.clients, members)
             if uses_model.any():
-                scores[uses_model] = evaluate(replace(self.clients, clients=self.clients.clients[uses_model]), params)
+                scores[uses_model] = evaluate(
+                    replace(self.evaluator, clients=self.evaluator.clients[uses_model]), params
+                )
         return scores
 
     @property
     def _score_kinds(self) -> tuple[str, ...]:
-        personal = self.has_own_models or self.clients.personal is not None
-        return ("client", *["personal"] * personal, *["last_seen"] * self.last_seen)
+        personal = self.has_personal_models or self.evaluator.fine_tuning is not None
+        return ("client", *["personal"] * personal, *["last_seen"] * self.evaluates_last_trained)
 
     @property
     def _reported_client_groups(self) -> tuple[str, ...]:
-        return (*["never_seen"] * (len(self._score_kinds) > 1), *["held_out"] * bool(self.held_out.any()))
+        return (*["never_seen"] * (len(self._score_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def metric_names(self) -> tuple[str, ...]:
         """The names of the per-client evaluation metrics, except those with a variable suffix (`name.TAG`)."""
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
         names = [f"num_{key}" for key in self._reported_client_groups]
         for kind in self._score_kinds:
-            groups = (key for key in GROUPS_OF_KIND[kind] if key != "held_out" or self.held_out.any())
-            names += [f"{kind}_{self.clients.metric.name}_{key}" for key in (*SPREAD, *deciles, *groups)]
+            groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
+            names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]
         return tuple(names)
 
 
 def evaluate_models(
     evaluator: Evaluator,
     population: Population,
-    models: Models,
-    run: Runner | None = None,
+    models: ServerModels,
+    run: EvaluationRunner | None = None,
 ) -> dict[str, float]:
     """Evaluate the server's models on the test set, and return the metrics by name.
 
@@ -172,10 +180,10 @@ def evaluate_models(
             if members is None or not population.weights[members].any():
                 continue
             cluster_weights = np.zeros(population.num_clients)
-            cluster_weights[members] = population.part(members).weights
+            cluster_weights[members] = population.select_clients(members).weights
             share, cluster_metrics = (
                 float(population.weights[members].sum()),
-                evaluator.for_cluster(cluster_weights).evaluate(params, run),
+                evaluator.with_client_weights(cluster_weights).evaluate(params, run),
             )
             weighted_mean = {
                 name: weighted_mean.get(name, 0.0) + share * value for name, value in cluster_metrics.items()
@@ -191,7 +199,7 @@ def create_client_evaluation(
     population: Population,
     task: LearningTask | None,
     evaluator: Evaluator,
-    segments: Segments,
+    segments: ParameterRoles,
 ) -> ClientEvaluation | None:
     """Set up the per-client evaluation that `evaluate.clients` requests. Return None if the key is not set.
 
@@ -210,7 +218,7 @@ def create_client_evaluation(
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
     probabilities = None if population.probabilities is None else population.probabilities[chosen]
-    held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
+    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
     if probabilities is not None and ((~held_out).sum() < DECILES or not np.ptp(probabilities[~held_out])):
         probabilities = None
     personal = build_fine_tuning_config(scenario.client, epochs) if epochs else None
@@ -220,7 +228,7 @@ def create_client_evaluation(
     if segments.private_names:
         description["global_model"] = "incomplete"
     buffers = segments.shared.buffers
-    has_personal_state = (buffers.local and buffers.writable > 0) or scenario.client.work.personalizes
+    has_personal_state = (buffers.local and buffers.writable_size > 0) or scenario.client.work.personalizes
     has_own_models = scenario.personalization is not None or has_personal_state
     description |= {"personal_models": True} if has_own_models else {}
     return ClientEvaluation(clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen)

@@ -12,32 +12,32 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.host import HostPlan
+from fedsim.backends.host import HostSettings
 from fedsim.clients import gpu, numerics
 from fedsim.clients.custom.kernel import CustomWorkFactory
-from fedsim.clients.custom.work import ClassWork
+from fedsim.clients.custom.work import UserClassWorkFactory
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.evaluation_batch import USUAL_ROWS
-from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.evaluation_batch import DEFAULT_BATCH_SIZE
+from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.personal.trainer import create_trainer
 from fedsim.clients.sketch import RandomProjection
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import UplinkPlan
+from fedsim.clients.uplink import UplinkSettings
 from fedsim.core import (
     ClientData,
-    ClientHalf,
+    ClientHooks,
     Cohort,
     Diagnostics,
+    EnvironmentInfo,
+    ParticipationProcess,
     Population,
-    Process,
     Rule,
-    Targets,
+    TargetSpec,
     Task,
-    World,
 )
-from fedsim.core.client_work import OwnWork
+from fedsim.core.client_work import BuiltInTraining
 from fedsim.core.clusters import ClusterRule
-from fedsim.core.config.inputs import HashedInput, place_of
+from fedsim.core.config.inputs import HashedInput, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_project
 from fedsim.core.sums import DELTA
@@ -47,26 +47,26 @@ from fedsim.engine.experiment.arrivals import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.factors import Adapters
-from fedsim.participation.buffered.environment import BufferedEnvironment
+from fedsim.models.lora.factors import AdapterLayout
+from fedsim.participation.buffered.environment import BufferedParticipationSimulator
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.clock import VirtualClock
-from fedsim.participation.environment import Environment, local_steps
+from fedsim.participation.environment import ParticipationSimulator, count_local_steps
 from fedsim.scenario import Scenario
-from fedsim.scenario.sections import is_deterministic, requested_device
+from fedsim.scenario.sections import get_requested_device, is_deterministic
 from fedsim.server import privacy
 from fedsim.server.buffered import BufferedStrategy
 from fedsim.server.clusters import ClusterStrategy
-from fedsim.server.coordinator import Coordinator
+from fedsim.server.coordinator import ServerStrategy
 from fedsim.server.gossip import GossipStrategy
-from fedsim.server.probe import Prober
-from fedsim.server.stock import StockStrategy
+from fedsim.server.probe import BiasVarianceProbe
+from fedsim.server.stock import FlowerBuiltinStrategy
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.stock import Stock
+from fedsim.strategies.stock import StockFlowerStrategy
 from fedsim.task import LearningTask
 
-Recorded = Mapping[tuple[int, int], Any]
+RecordedScalars = Mapping[tuple[int, int], Any]
 """The float32 scalars (n,) that the clients sent in a run, by round and client."""
 
 
@@ -84,7 +84,7 @@ class Experiment:
     population : the clients' sizes, objective weights and participation probabilities.
     clock : simulates how long the clients' devices take. None if the scenario has no `devices`.
     inputs : the input files with their hashes.
-    recorded : the scalars that the clients sent in an earlier run, if this run replays that run.
+    recorded_scalars : the scalars that the clients sent in an earlier run, if this run replays that run.
 
     Examples
     --------
@@ -97,11 +97,11 @@ class Experiment:
 
     scenario: Scenario
     data: ClientData
-    process: Process
+    process: ParticipationProcess
     population: Population
     clock: VirtualClock | None = None
     inputs: tuple[HashedInput, ...] = ()
-    recorded: Recorded | None = None
+    recorded_scalars: RecordedScalars | None = None
 
     @property
     def rule(self) -> Rule:
@@ -109,7 +109,7 @@ class Experiment:
         rule: Rule = self.scenario.strategy.rule
         return rule
 
-    def told(self) -> tuple[RuleState, Diagnostics]:
+    def compute_initial_diagnostics(self) -> tuple[RuleState, Diagnostics]:
         """Return the aggregation rule's initial state and diagnostics, to find out before training what it reports.
 
         The state is that of a model with no parameters, and the diagnostics are those of a round without participants.
@@ -118,7 +118,7 @@ class Experiment:
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
-    def facts(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
+    def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return what decides which metrics a run reports.
 
         Returns
@@ -126,27 +126,27 @@ class Experiment:
         The features that the run uses, such as "privacy" or "lora", and the names of the metrics that its strategy, its
         task and its per-client evaluation add.
         """
-        scenario, (state, diagnostics) = self.scenario, self.told()
-        mean = (scenario.strategy.rule or scenario.strategy).memory_mean(state)
+        scenario, (state, diagnostics) = self.scenario, self.compute_initial_diagnostics()
+        mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
         conditions: dict[Fact, bool] = {
-            "server": self.peer_plan is None,
-            "peers": self.peer_plan is not None,
-            "labels": self.task is not None and "accuracy" in self.task.names,
+            "server": self.gossip_plan is None,
+            "peers": self.gossip_plan is not None,
+            "labels": self.task is not None and "accuracy" in self.task.metric_names,
             "optimum": isinstance(self.data, QuadraticData),
             "memories": scenario.strategy.remembers,
             "audit": scenario.memory.audit is not None and mean is not None,
             "controls": scenario.memory.audit is not None and self._has_control_variates,
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
-            "buffered": scenario.buffered is not None,
+            "buffered": scenario.buffered_server is not None,
             "clusters": isinstance(scenario.strategy, ClusterRule),
-            "lora": self.adapters is not None and bool(self.adapters.layers),
+            "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.strategy, "dp_delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
         }
-        test_metrics = () if self.task is None else (f"test_{name}" for name in self.task.names)
-        per_client = () if self.judge is None else self.judge.names
+        test_metrics = () if self.task is None else (f"test_{name}" for name in self.task.metric_names)
+        per_client = () if self.client_evaluation is None else self.client_evaluation.metric_names
         return frozenset(fact for fact, holds in conditions.items() if holds), (
             *diagnostics.values,
             *test_metrics,
@@ -158,183 +158,208 @@ class Experiment:
         """The learning task, with defaults inferred from the targets; None for quadratic objectives."""
         if isinstance(self.data, QuadraticData):
             return None
-        return (self.scenario.task or LearningTask()).filled(Targets.of(self.data))
+        return (self.scenario.task or LearningTask()).fill_defaults(TargetSpec.from_data(self.data))
 
     @property
-    def remembers(self) -> bool:
+    def stores_updates(self) -> bool:
         """Whether each client stores its last update, because the strategy, EF21 or the variance probe needs it."""
         scenario = self.scenario
         uses_ef21 = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
         return scenario.strategy.remembers or scenario.probe is not None or uses_ef21
 
     @cached_property
-    def halves(self) -> tuple[ClientHalf, ...]:
+    def client_hooks(self) -> tuple[ClientHooks, ...]:
         """The code that the aggregation rule and its drift correction run on the clients during local training."""
         rule = self.scenario.strategy.rule
-        parts = () if rule is None else (rule, rule.corrected_by())
+        parts = () if rule is None else (rule, rule.get_correction())
         return tuple(part for part in parts if part is not None and not part.idle)
 
     @property
     def _has_control_variates(self) -> bool:
         """Whether the drift correction keeps running means of the clients' stored vectors, as SCAFFOLD does."""
         rule = self.scenario.strategy.rule
-        correction = None if rule is None else rule.corrected_by()
+        correction = None if rule is None else rule.get_correction()
         if correction is None:
             return False
         return bool(correction.memory_means(correction.start(np.zeros(0, np.float32), self.population)))
 
     @property
-    def memories(self) -> tuple[str, ...]:
+    def stored_vector_names(self) -> tuple[str, ...]:
         """The names of the model-sized vectors that each client stores between rounds, such as its last update."""
-        names = (*((DELTA,) if self.remembers else ()), *(name for hooks in self.halves for name in hooks.memories))
-        return names if self.uplink is None else (*names, *self.uplink.memories)
+        names = (
+            *((DELTA,) if self.stores_updates else ()),
+            *(name for hooks in self.client_hooks for name in hooks.stored_vectors),
+        )
+        return names if self.uplink_plan is None else (*names, *self.uplink_plan.feedback_memory_names)
 
     @cached_property
-    def uplink(self) -> UplinkPlan | None:
+    def uplink_plan(self) -> UplinkSettings | None:
         """The settings for compressing the clients' updates, or None if the updates are sent uncompressed."""
         if self.scenario.personal is not None and not self.trainer.layout.size:  # All parameters are private.
             return None
         return compression.build_uplink_plan(self.scenario, self.data, self.population)
 
     @property
-    def state_size(self) -> int:
+    def personal_state_size(self) -> int:
         """The number of float32 values that a client stores for personalization and for its last trained model."""
-        return self.trainer.state_size + (self.trainer.layout.total if self.scenario.evaluate.last_seen else 0)
+        return self.trainer.personal_state_size + (
+            self.trainer.layout.total_size if self.scenario.evaluate.last_seen else 0
+        )
 
     @property
-    def keeps(self) -> bool:
+    def has_client_state(self) -> bool:
         """Whether clients keep state between rounds on their worker, so that a worker failure loses this state."""
         buffers = self.trainer.layout.buffers
-        has_state = self.memories or self.state_size or self.trainer.carries or self.foreign is not None
         has_state = (
-            has_state or self.scenario.buffered is not None
+            self.stored_vector_names
+            or self.personal_state_size
+            or self.trainer.carries_batches
+            or self.custom_training is not None
+        )
+        has_state = (
+            has_state or self.scenario.buffered_server is not None
         )  # Hosts keep the updates that they have trained ahead.
-        return bool(has_state) or (buffers.local and buffers.writable > 0)
+        return bool(has_state) or (buffers.local and buffers.writable_size > 0)
 
     @property
-    def separable(self) -> bool:
+    def can_train_on_any_host(self) -> bool:
         """Whether any worker can train any client with the same result, so that idle workers can take over clients."""
-        return self.trainer.group == 1 and not self.keeps and self.uplink is None
+        return self.trainer.clients_per_call == 1 and not self.has_client_state and self.uplink_plan is None
 
     @property
-    def rescales(self) -> bool:
+    def rescales_stored_updates(self) -> bool:
         """Whether the clients' stored updates are rescaled when the learning rate changes between rounds."""
-        return self.remembers and self.scenario.rescales
+        return self.stores_updates and self.scenario.rescales_stored_updates
 
     @property
-    def world(self) -> World:
+    def environment_info(self) -> EnvironmentInfo:
         """The facts from which client availability is generated, such as the seed and the number of clients."""
-        return build_world(self.scenario, self.data, self.inputs)
+        return build_environment_info(self.scenario, self.data, self.inputs)
 
-    def prober(self) -> Prober | None:
+    def create_prober(self) -> BiasVarianceProbe | None:
         """Create the probe that measures the bias and variance of the server's update. Return None without `probe:`."""
         if self.scenario.probe is None:
             return None
-        arrivals = None if self.scenario.buffered is None else self.arrivals
-        return Prober(self.scenario, self.world, self.population, self.trainer.layout.size, self.adapters, arrivals)
+        arrivals = None if self.scenario.buffered_server is None else self.arrival_schedule
+        return BiasVarianceProbe(
+            self.scenario,
+            self.environment_info,
+            self.population,
+            self.trainer.layout.size,
+            self.lora_adapters,
+            arrivals,
+        )
 
     @cached_property
-    def adapters(self) -> Adapters | None:
+    def lora_adapters(self) -> AdapterLayout | None:
         """The LoRA adapters of the global model, or None if it has none."""
         lora = find_lora(self.scenario.model)
-        return None if lora is None else Adapters(lora, self.trainer.layout, self.trainer.frozen_factors)
+        return None if lora is None else AdapterLayout(lora, self.trainer.layout, self.trainer.frozen_factors)
 
     @property
     def num_nodes(self) -> int:
         """The number of nodes (fixed groups of clients). It depends only on the scenario, not on the hardware."""
-        return self.scenario.nodes_for(self.population.num_clients)
+        return self.scenario.count_nodes(self.population.num_clients)
 
     @cached_property
     def trainer(self) -> Trainer:
         """The main process's trainer, which supplies the parameter layout, the initial model and cost estimates."""
-        numerics.pin_numerics()
+        numerics.set_reproducible_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hiding_gpus_on_cpu(self.device):
             settings = scenario.model, scenario.client, self.data, scenario.seed
-            return create_trainer(*settings, "cpu", loss, self.foreign, scenario.personalization)
+            return create_trainer(*settings, "cpu", loss, self.custom_training, scenario.personalization)
 
     @cached_property
-    def foreign(self) -> CustomWorkFactory | None:
+    def custom_training(self) -> CustomWorkFactory | None:
         """The user's own local training code (a class or a Flower app), or None for the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
-            from fedsim.backends.flower.app_work import AppWork
+            from fedsim.backends.flower.app_work import ClientAppTraining
 
-            project = read_project(place_of(client.app, scenario.folder).absolute())
-            return AppWork.from_scenario(project, client.run_config, client.train_config)
-        if isinstance(client.work, OwnWork):
+            project = read_project(resolve_path(client.app, scenario.folder).absolute())
+            return ClientAppTraining.from_scenario(project, client.run_config, client.train_config)
+        if isinstance(client.work, BuiltInTraining):
             return None
-        codec = scenario.uplink if client.work.restores else None
-        return ClassWork(client.work, scenario.folder, codec, self.recorded)
+        codec = scenario.uplink if client.work.sends_scalars else None
+        return UserClassWorkFactory(client.work, scenario.folder, codec, self.recorded_scalars)
 
     @cached_property
     def evaluator(self) -> Evaluator:
         """The evaluator of the global model. Creating it checks the model and the loss on two examples."""
         scenario = self.scenario
-        rows = scenario.evaluate.batch_size or (USUAL_ROWS if scenario.client.began_in_old_release else None)
+        rows = scenario.evaluate.batch_size or (DEFAULT_BATCH_SIZE if scenario.client.began_in_old_release else None)
         weights = self.population.weights
         evaluator = Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
         if self.task is not None:
-            evaluator.try_out()  # This explains a faulty model or loss better than building the trainer would.
-            evaluator.use_kernel(self.trainer.plan.kernel)
+            evaluator.check_model_and_loss()  # This explains a faulty model or loss better than building the trainer would.
+            evaluator.use_kernel(self.trainer.kernel_choice.kernel)
         return evaluator
 
     @cached_property
-    def judge(self) -> ClientEvaluation | None:
+    def client_evaluation(self) -> ClientEvaluation | None:
         """The per-client evaluation, or None if the scenario does not request it."""
         if self.scenario.evaluate.clients is None:
             return None
         parts = self.data, self.population, self.task, self.evaluator, self.trainer.segments
         return create_client_evaluation(self.scenario, *parts)
 
-    def environment(self) -> Environment:
+    def create_environment(self) -> ParticipationSimulator:
         """Create the simulation of which clients are available in each round, and which of them reply in time."""
-        environment, server = self._create_round_environment(), self.scenario.buffered
+        environment, server = self._create_round_environment(), self.scenario.buffered_server
         if server is None:
             return environment
-        shared = environment.process, environment.clock, environment.steps, environment.model_bytes
-        return BufferedEnvironment(*shared, schedule=self.arrivals, max_staleness=server.max_staleness)
+        shared = environment.process, environment.clock, environment.local_steps, environment.model_bytes
+        return BufferedParticipationSimulator(
+            *shared, schedule=self.arrival_schedule, max_staleness=server.max_staleness
+        )
 
     @cached_property
-    def arrivals(self) -> ArrivalSchedule:
+    def arrival_schedule(self) -> ArrivalSchedule:
         """The schedule on which client updates arrive at the asynchronous (buffered) server."""
-        assert self.scenario.buffered is not None, "only a buffered server has a schedule of arrivals"
+        assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_round_environment()
         # The strategy's vectors count as message bytes.
-        self.strategy(environment).begin(self.trainer.create_initial_model())
-        return build_arrival_schedule(self.scenario.buffered, environment, self.world, self.scenario.faults)
+        self.create_server_strategy(environment).initialize_state(self.trainer.create_initial_model())
+        return build_arrival_schedule(
+            self.scenario.buffered_server, environment, self.environment_info, self.scenario.faults
+        )
 
-    def _create_round_environment(self) -> Environment:
+    def _create_round_environment(self) -> ParticipationSimulator:
         work, method = self.scenario.client, self.scenario.personal
-        steps = local_steps(work, self.data) if method is None else method.count_gradients(work, self.data.num_examples)
+        steps = (
+            count_local_steps(work, self.data)
+            if method is None
+            else method.count_gradients(work, self.data.num_examples)
+        )
         layout = self.trainer.layout
         upload_bytes = compression.count_upload_bytes(self.scenario, layout.size, layout.nbytes)
         faults = self.scenario.faults
-        silent = None if faults is None else partial(faults.silent, self.scenario.seed)
-        return Environment(self.process, self.clock, steps, layout.nbytes, upload_bytes, silent)
+        silent = None if faults is None else partial(faults.find_lost_replies, self.scenario.seed)
+        return ParticipationSimulator(self.process, self.clock, steps, layout.nbytes, upload_bytes, silent)
 
-    def strategy(self, environment: Environment) -> Coordinator:
+    def create_server_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         """Create the server's Flower strategy: an aggregation rule, clustered FL, or one of Flower's own."""
         strategy = self._create_strategy(environment)
-        environment.beside = strategy.extra_bytes
+        environment.count_extra_bytes = strategy.predict_extra_bytes
         return strategy
 
-    def _create_strategy(self, environment: Environment) -> Coordinator:
+    def _create_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         scenario, population, trainer = self.scenario, self.population, self.trainer
         config, nodes, participation = scenario.strategy, self.num_nodes, environment.get_participants
-        if isinstance(config, Stock):
-            return StockStrategy(config, trainer.layout, participation, scenario.seed, self.adapters)
+        if isinstance(config, StockFlowerStrategy):
+            return FlowerBuiltinStrategy(config, trainer.layout, participation, scenario.seed, self.lora_adapters)
         create_strategy = partial(
             RuleStrategy,
             num_nodes=nodes,
-            coarse=bool(self.memories) and scenario.memory.dtype != "float32",
-            remember=self.remembers,
-            rates=scenario.client.rate if self.rescales else None,
+            has_rounded_memories=bool(self.stored_vector_names) and scenario.memory.dtype != "float32",
+            stores_updates=self.stores_updates,
+            learning_rates=scenario.client.get_lr if self.rescales_stored_updates else None,
             layout=trainer.layout,
-            noise=privacy.draw_noise(scenario, population),
-            adapters=self.adapters,
-            offline=scenario.personal is not None and scenario.personal.trains_offline,
+            noise=privacy.build_server_noise(scenario, population),
+            adapters=self.lora_adapters,
+            trains_offline=scenario.personal is not None and scenario.personal.trains_offline,
         )
         if isinstance(config, ClusterRule):
             sketch = RandomProjection(scenario.seed, trainer.layout.size)
@@ -343,45 +368,47 @@ class Experiment:
                 population,
                 participation,
                 nodes,
-                make=create_strategy,
-                first=trainer.create_initial_model,
-                sketch=sketch,
+                create_strategy=create_strategy,
+                create_initial_model=trainer.create_initial_model,
+                projection=sketch,
             )
-        if isinstance(environment, BufferedEnvironment):
+        if isinstance(environment, BufferedParticipationSimulator):
             return BufferedStrategy(
                 self.rule, population, participation, cursor=environment.cursor, **create_strategy.keywords
             )
         return create_strategy(self.rule, population, participation)
 
-    def peers(self, environment: Environment) -> GossipStrategy:
+    def create_gossip_strategy(self, environment: ParticipationSimulator) -> GossipStrategy:
         """Create the Flower strategy that coordinates decentralized (gossip) training."""
-        return GossipStrategy(self.scenario.strategy, self.world, environment.get_participants, self.num_nodes)
+        return GossipStrategy(
+            self.scenario.strategy, self.environment_info, environment.get_participants, self.num_nodes
+        )
 
     @cached_property
-    def peer_plan(self) -> PeerPlan | None:
+    def gossip_plan(self) -> GossipSettings | None:
         """The settings that the workers need for decentralized (gossip) training, or None if the run has a server."""
         rule = self.scenario.strategy
         if not isinstance(rule, Gossip):
             return None
-        return PeerPlan(
+        return GossipSettings(
             num_clients=self.population.num_clients,
             num_nodes=self.num_nodes,
             weights=self.population.weights,
-            correct=rule.correction == "variance",
-            track=rule.track_variance,
+            restores_variance=rule.correction == "variance",
+            reports_variance=rule.track_variance,
             tensors=rule.tensors,
-            common=rule.initialisation == "common" and not getattr(self.scenario.model, "per_node", False),
+            has_common_start=rule.initialisation == "common" and not getattr(self.scenario.model, "per_node", False),
         )
 
     @cached_property
     def device(self) -> str:
         """The device on which workers on this machine train: `cpu` or `cuda`. For a cluster, see `NodeGrid.device`."""
-        device = requested_device(self.scenario.engine)
+        device = get_requested_device(self.scenario.engine)
         if device == "auto":
             return "cuda" if gpu.list_visible_gpus() else "cpu"
         return device
 
-    def host_plan(self, device: str | None = None, memory_folder: Path | None = None) -> HostPlan:
+    def build_host_plan(self, device: str | None = None, memory_folder: Path | None = None) -> HostSettings:
         """Return the settings that a worker (host) needs to train its clients.
 
         Parameters
@@ -389,47 +416,47 @@ class Experiment:
         device : `cpu` or `cuda`. The default is the experiment's `device`.
         memory_folder : the folder for the clients' stored vectors. By default they stay in RAM.
         """
-        faults, server = self.scenario.faults, self.scenario.buffered
+        faults, server = self.scenario.faults, self.scenario.buffered_server
         if faults is not None and server is not None and server.arrivals is None:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
-        return HostPlan(
+        return HostSettings(
             model=self.scenario.model,
             work=self.scenario.client,
             seed=self.scenario.seed,
             device=device or self.device,
             deterministic=is_deterministic(self.scenario.engine),
-            memory=self.scenario.memory.dtype if self.memories else None,
+            memory_dtype=self.scenario.memory.dtype if self.stored_vector_names else None,
             memory_folder=memory_folder,
-            memories=self.memories,
-            halves=self.halves,
-            peers=self.peer_plan,
-            foreign=self.foreign,
+            memory_names=self.stored_vector_names,
+            client_hooks=self.client_hooks,
+            gossip=self.gossip_plan,
+            custom_training=self.custom_training,
             task=self.task,
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
-            uplink=self.uplink,
+            uplink=self.uplink_plan,
             personal=self.scenario.personalization,
             last_seen=self.scenario.evaluate.last_seen,
-            faults=None if faults is None else partial(faults.events, self.scenario.seed),
+            faults=None if faults is None else partial(faults.draw_faults, self.scenario.seed),
             buffered=server is not None,
         )
 
-    def node_costs(self) -> dict[int, float]:
+    def estimate_node_costs(self) -> dict[int, float]:
         """Estimate the work per round of each node (group of clients), as the expected number of examples processed."""
         clients = np.arange(self.population.num_clients, dtype=np.int64)
         expected = self.process.probabilities
-        costs = self.trainer.predict_cost(clients) * (1.0 if expected is None else expected)
+        costs = self.trainer.predict_client_costs(clients) * (1.0 if expected is None else expected)
         # Client i is on node i mod num_nodes.
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
-    def cost(self, node: int, asked: Task | RecordDict) -> float:
+    def estimate_task_cost(self, node: int, asked: Task | RecordDict) -> float:
         """Estimate the work of a node's training request, as the number of examples that its clients process."""
         # In a message of a built-in Flower strategy, client i is node i.
-        clients = records.clients(asked) if records.is_task(asked) else np.array([node])
-        return float(self.trainer.predict_cost(clients).sum())
+        clients = records.read_task_clients(asked) if records.is_task(asked) else np.array([node])
+        return float(self.trainer.predict_client_costs(clients).sum())
 
 
-def build_world(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> World:
+def build_environment_info(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> EnvironmentInfo:
     """Collect the facts from which client availability is generated, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
-    return World(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)
+    return EnvironmentInfo(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)

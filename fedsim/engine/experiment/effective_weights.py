@@ -28,7 +28,7 @@ def predict_effective_weights(
     -------
     The shares (N,), or None if the rule's coefficients depend on the values of the updates.
     """
-    correction = rule.corrected_by()
+    correction = rule.get_correction()
     if not rule.linear or (correction is not None and not correction.linear):
         return None
     state = rule.start(np.zeros(0, np.float32), population)
@@ -41,7 +41,7 @@ def predict_effective_weights(
         coefficients = (
             coefficients
             if rates is None
-            else coefficients.rescaled(compute_rescaling_factors(rates, last_seen, cohort.round))
+            else coefficients.rescale_stored(compute_rescaling_factors(rates, last_seen, cohort.round))
         )
         if coefficients.stale is not None:
             total += np.where(

@@ -7,12 +7,12 @@ from itertools import pairwise
 from typing import Any
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.evaluation import ChunkResults, Job
+from fedsim.clients.evaluation import ChunkResults, EvaluationJob
 from fedsim.engine.experiment.components import Experiment
 
-HEAVY_FLOPS = 2e10
+MIN_FLOPS_TO_DISTRIBUTE = 2e10
 """A CPU evaluation is split over the hosts if it needs this many operations, about half a second on one core."""
-TRAINING_COST = 3
+TRAINING_TO_FORWARD_RATIO = 3
 """Training on an example costs about as much as this many forward passes."""
 
 
@@ -24,9 +24,9 @@ class HostEvaluation:
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self._experiment, self._grid = experiment, grid
-        self._nodes = grid.one_node_per_host()
+        self._nodes = grid.pick_one_node_per_host()
 
-    def is_used(self, *, hidden: bool) -> bool:
+    def should_use_hosts(self, *, can_overlap: bool) -> bool:
         """Return whether an evaluation should run on the workers (hosts) instead of in the main process.
 
         `can_overlap` says that the main process could evaluate in the background while the next rounds train.
@@ -38,18 +38,18 @@ class HostEvaluation:
         if len(self._nodes) == 1 or not self._is_worth_distributing:
             return False
         # With h hosts, sharing takes (training + evaluation) / h, and the background takes at least `evaluation`.
-        return not hidden or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
+        return not can_overlap or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
 
-    def run(self, job: Job, count: int) -> list[Any]:
+    def run(self, job: EvaluationJob, count: int) -> list[Any]:
         """Split an evaluation's `count` chunks of data among the workers, and return the chunks' results in order."""
         parts = self._run_on(self._nodes[:count], job, count)
-        if len(parts) > 1 and not all(part.independent for part in parts):
+        if len(parts) > 1 and not all(part.is_independent for part in parts):
             # The model carries state from one batch to the next, so one host must see all batches, now and later.
             self._nodes = self._nodes[:1]
             parts = self._run_on(self._nodes, job, count)
         return [result for part in parts for result in part.results]
 
-    def _run_on(self, nodes: list[int], job: Job, count: int) -> list[ChunkResults]:
+    def _run_on(self, nodes: list[int], job: EvaluationJob, count: int) -> list[ChunkResults]:
         boundaries = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
         calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(boundaries), strict=True)}
         results = self._grid.call_nodes("evaluate", calls)
@@ -57,23 +57,23 @@ class HostEvaluation:
 
     @cached_property
     def _is_worth_distributing(self) -> bool:
-        return self._evaluation_cost * self._experiment.trainer.example_flops >= HEAVY_FLOPS
+        return self._evaluation_cost * self._experiment.trainer.example_flops >= MIN_FLOPS_TO_DISTRIBUTE
 
     @cached_property
     def _evaluation_cost(self) -> float:
         """The work of one evaluation, in forward passes of one example."""
-        data, per_client = self._experiment.data, self._experiment.judge
+        data, per_client = self._experiment.data, self._experiment.client_evaluation
         cost = 0.0 if data.test is None else float(len(data.test))
         if per_client is None:
             return cost
         epochs = self._experiment.scenario.evaluate.personal_epochs
-        if epochs is None or per_client.has_own_models:  # The nodes fine-tune the models that they hold.
-            return cost + per_client.clients.num_examples
-        fine_tuning = TRAINING_COST * epochs * float(data.num_examples[per_client.clients.clients].sum())
-        return cost + 2 * per_client.clients.num_examples + fine_tuning
+        if epochs is None or per_client.has_personal_models:  # The nodes fine-tune the models that they hold.
+            return cost + per_client.evaluator.num_examples
+        fine_tuning = TRAINING_TO_FORWARD_RATIO * epochs * float(data.num_examples[per_client.evaluator.clients].sum())
+        return cost + 2 * per_client.evaluator.num_examples + fine_tuning
 
     @cached_property
     def _training_cost(self) -> float:
         """The expected work of the rounds between two evaluations, in forward passes of one example."""
-        examples = sum(self._experiment.node_costs().values())
-        return TRAINING_COST * examples * self._experiment.scenario.evaluate.every
+        examples = sum(self._experiment.estimate_node_costs().values())
+        return TRAINING_TO_FORWARD_RATIO * examples * self._experiment.scenario.evaluate.every

@@ -8,12 +8,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.engine.experiment.client_evaluation import Models, NodeScores
+from fedsim.engine.experiment.client_evaluation import PersonalScores, ServerModels
 from fedsim.engine.experiment.components import Experiment
 
 log = logging.getLogger(__name__)
 
-INCOMPLETE = "the global model has no trained values for the private parameters, so {} use their initial values"
+INCOMPLETE_MODEL_WARNING = (
+    "the global model has no trained values for the private parameters, so {} use their initial values"
+)
 
 
 @dataclass
@@ -24,27 +26,29 @@ class PersonalEvaluation:
     grid: NodeGrid
     _warned: bool = False
 
-    def collect(self, models: Models, round: int) -> NodeScores | None:
+    def collect_scores(self, models: ServerModels, round: int) -> PersonalScores | None:
         """Evaluate the clients' personal models after a round and return the scores, or None if the run needs none.
 
         `models` are the server's models, which supply the shared parameters.
         """
-        per_client, work = self.experiment.judge, self.experiment.scenario.client.work
+        per_client, work = self.experiment.client_evaluation, self.experiment.scenario.client.work
         if per_client is None:
             return None
-        may_warn = self.experiment.foreign is not None and not per_client.has_own_models and not self._warned
-        if not (per_client.has_own_models or per_client.last_seen or may_warn):
+        may_warn = (
+            self.experiment.custom_training is not None and not per_client.has_personal_models and not self._warned
+        )
+        if not (per_client.has_personal_models or per_client.evaluates_last_trained or may_warn):
             return None
-        clients, count = per_client.clients.clients, self.grid.num_nodes
+        clients, count = per_client.evaluator.clients, self.grid.num_nodes
         table = np.full((3, len(clients)), np.nan)
         for params, members in models:
             uses = np.ones(len(clients), bool) if members is None else np.isin(clients, members)
             positions = {node: np.flatnonzero(uses & (clients % count == node)) for node in range(count)}
-            settings = round, per_client.has_own_models, self.experiment.scenario.personal_epochs
+            settings = round, per_client.has_personal_models, self.experiment.scenario.personal_epochs
             calls = {node: (params, clients[indices], *settings) for node, indices in positions.items() if len(indices)}
             for node, rows in self.grid.call_nodes("evaluate_clients", calls).items():
                 table[:, positions[node]] = rows
-        scores = NodeScores(table[0] == 1, table[1], table[2])
+        scores = PersonalScores(table[0] == 1, table[1], table[2])
         if may_warn and scores.has_state.any():
             self._warned = True
             log.warning(
@@ -54,7 +58,7 @@ class PersonalEvaluation:
             )
         return scores
 
-    def explain_global_model(self) -> str | None:
+    def explain_incomplete_model(self) -> str | None:
         """Explain that the global model lacks the clients' private parameters, if a personalized run evaluates it.
 
         Return None if there are no private parameters. If the run evaluates only the global model, log
@@ -63,10 +67,10 @@ class PersonalEvaluation:
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:
             return None
-        if experiment.judge is None:
+        if experiment.client_evaluation is None:
             log.warning(
                 "%s; set `evaluate: {clients: all}` to evaluate the personal models (personal_*)",
-                INCOMPLETE.format("the metrics test_*"),
+                INCOMPLETE_MODEL_WARNING.format("the metrics test_*"),
             )
             return None
-        return f"{INCOMPLETE.format('test_* and client_*')}; personal_* uses each client's own model"
+        return f"{INCOMPLETE_MODEL_WARNING.format('test_* and client_*')}; personal_* uses each client's own model"

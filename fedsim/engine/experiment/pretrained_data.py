@@ -13,7 +13,7 @@ from fedsim.core import Examples, ScenarioError
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyArray, LazyData
-from fedsim.data.reading.dict_inputs import pack_parts
+from fedsim.data.reading.dict_inputs import pack_and_pad_inputs
 from fedsim.data.reading.table_texts import TextTable
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.pretrained.loading import find_pad_id, load_config
@@ -50,14 +50,16 @@ def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
         tokens = encoder.encode_documents(data.texts["text"])
     else:
         tokens = encoder.encode_inputs(data.texts["text"])
-    if tokens.num_cut:
-        text = f"{tokens.num_cut:,} of {len(tokens.ids):,} rows are cut to {encoder.max_length} tokens"
+    if tokens.num_truncated:
+        text = f"{tokens.num_truncated:,} of {len(tokens.ids):,} rows are cut to {encoder.max_length} tokens"
         log.warning("data.max_length: %s", text)
     inputs = {"input_ids": tokens.ids, "attention_mask": [[1] * len(row) for row in tokens.ids]}
-    ((x, y),), fields = pack_parts([(inputs, tokens.targets or np.zeros(len(tokens.ids), np.int64))], pad_id)
+    ((x, y),), fields = pack_and_pad_inputs([(inputs, tokens.targets or np.zeros(len(tokens.ids), np.int64))], pad_id)
     if tokens.targets is None:
-        return replace(data.with_tokens(x, None), input_fields=fields)
-    return replace(data.with_tokens(x, y), input_fields=fields, num_classes=1 + int(y.max()), has_masked_targets=True)
+        return replace(data.replace_texts_with_tokens(x, None), input_fields=fields)
+    return replace(
+        data.replace_texts_with_tokens(x, y), input_fields=fields, num_classes=1 + int(y.max()), has_masked_targets=True
+    )
 
 
 def _read_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
@@ -120,7 +122,7 @@ def _prepare_images(data: Partitioned, channels: int) -> Partitioned:
         else:  # Only the test images are stored normalized.
             test = test * data.std + data.mean
         data = replace(data, x=x, test=Examples(test, data.test.y), mean=None, std=None)
-    sample = np.asarray(data.take(data.order[:_CHECKED_ROWS]).x)
+    sample = np.asarray(data.select_examples(data.order[:_CHECKED_ROWS]).x)
     if sample.min() < 0 or sample.max() > 1:
         raise ScenarioError(
             f"data: the image processor needs pixels from 0 to 1, but they range from {sample.min():g} to "

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from fedsim.engine.experiment.components import Experiment
-from fedsim.metrics import appearing
+from fedsim.metrics import list_reported_metrics
 from fedsim.metrics.metric import FACTS
-from fedsim.metrics.registry import HEADLINES, find_metric, get_metric_definition
-from fedsim.server.probe import OWN, select_probed_rules
+from fedsim.metrics.registry import MAIN_METRICS, find_metric, get_metric_definition
+from fedsim.server.probe import OWN_STRATEGY_TAG, select_probed_rules
 
 
 def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
@@ -14,14 +14,14 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
 
     Return None if the run reports the metric, or if that depends on the user's own client code.
     """
-    metric, (facts, additional) = get_metric_definition(name), experiment.facts()
+    metric, (facts, additional) = get_metric_definition(name), experiment.list_metric_conditions()
     assert metric is not None, f"{name}: is not a metric"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name
         return f"{name} is never measured: the name is {correct}"
     missing_features = [FACTS[fact] for fact in metric.when if fact not in facts]
-    reported = appearing(facts, additional)
+    reported = list_reported_metrics(facts, additional)
     if not metric.tagged:
         if name in reported:
             return None
@@ -29,10 +29,10 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
         probe = experiment.scenario.probe
         if probe is None or not metric.name.startswith("probe_"):
             return None
-        tags = (OWN, *select_probed_rules(probe.family, probe.betas, experiment.population))
+        tags = (OWN_STRATEGY_TAG, *select_probed_rules(probe.family, probe.betas, experiment.population))
         return (
             None if tag in tags else f"{name} is never measured in this run: the probe reports only {', '.join(tags)}"
         )
-    available = [other for other in reported if other in HEADLINES or find_metric(other).when == ("task",)]
+    available = [other for other in reported if other in MAIN_METRICS or find_metric(other).when == ("task",)]
     needs = " and ".join(missing_features)
     return f"{name} is never measured in this run: it needs {needs}; the run measures {', '.join(available)}"

@@ -16,10 +16,10 @@ from fedsim.core import ClientData, ScenarioError
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned, QuadraticData
 
-LINEAR = ("linear", "linear-regression")
+LINEAR_MODEL_NAMES = ("linear", "linear-regression")
 
 
-def smoothness_constants(data: ClientData, model: Any) -> Vector:
+def compute_smoothness_constants(data: ClientData, model: Any) -> Vector:
     """Return the Lipschitz constant of each client's gradient (its smoothness constant), as an array (N,).
 
     Raises
@@ -28,7 +28,7 @@ def smoothness_constants(data: ClientData, model: Any) -> Vector:
     """
     if isinstance(data, QuadraticData):
         return np.asarray(data.curvature, np.float64)
-    if model.name not in LINEAR or not isinstance(data, Partitioned):
+    if model.name not in LINEAR_MODEL_NAMES or not isinstance(data, Partitioned):
         raise ScenarioError(
             f"uplink.weights: the smoothness is computed for quadratic data and linear models, not for {model.name}; "
             "list a weight for each client"
@@ -56,7 +56,7 @@ def compute_compression_scales(
     """
     if given is None:
         return None
-    constants = smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
+    constants = compute_smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
     if len(constants) != len(weights):
         raise ScenarioError(f"uplink.weights: has {len(constants)} entries for {len(weights)} clients; give one each")
     return tuple((weights * constants.sum() / constants).tolist())

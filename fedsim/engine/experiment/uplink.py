@@ -4,28 +4,30 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.clients.uplink import UplinkPlan
+from fedsim.clients.uplink import UplinkSettings
 from fedsim.compression import Codec
-from fedsim.compression.none import Nothing
+from fedsim.compression.none import NoCompression
 from fedsim.core import ClientData, Cohort, Population, Rule, ScenarioError
 from fedsim.core.codec import VALUE_BYTES
 from fedsim.engine.experiment import smoothness
 from fedsim.scenario import Scenario
 
 
-def build_uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkPlan | None:
+def build_uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkSettings | None:
     """Return the settings for compressing the clients' updates, or None if the updates are not compressed."""
     codec = scenario.uplink
-    if scenario.client.work.restores:  # The client's code handles the codec itself, and the nodes only count bytes.
-        return UplinkPlan(codec or Nothing(), scenario.seed)
+    if (
+        scenario.client.work.sends_scalars
+    ):  # The client's code handles the codec itself, and the nodes only count bytes.
+        return UplinkSettings(codec or NoCompression(), scenario.seed)
     if codec is None:
         return None
-    rescales = codec.feedback != "none" and scenario.rescales
+    rescales = codec.feedback != "none" and scenario.rescales_stored_updates
     scales = smoothness.compute_compression_scales(codec.weights, data, population.weights, scenario.model)
-    return UplinkPlan(codec, scenario.seed, scales, rescales)
+    return UplinkSettings(codec, scenario.seed, scales, rescales)
 
 
-def check(codec: Codec, size: int, *, changes: bool = False) -> None:
+def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> None:
     """Check that a compression method (codec) can be used in a run.
 
     Error feedback needs a contractive codec, whose error is smaller than its input. An unbiased codec can be scaled to
@@ -41,35 +43,37 @@ def check(codec: Codec, size: int, *, changes: bool = False) -> None:
     ------
     ScenarioError : the codec is unsuitable. The message names the key and the reason.
     """
-    problem = codec.fits(size)
+    problem = codec.find_length_problem(size)
     if problem is not None:
         raise ScenarioError(f"uplink.{problem}")
-    if codec.feedback != "none" and codec.unbiased and codec.variance(size) is None:
+    if codec.feedback != "none" and codec.unbiased and codec.get_variance_bound(size) is None:
         text = "error feedback needs the variance of an unbiased codec; add a method variance(size) to the codec"
         raise ScenarioError(f"uplink.feedback: {text}")
-    if changes and codec.unbiased and codec.variance(size) is None:
+    if sends_differences and codec.unbiased and codec.get_variance_bound(size) is None:
         text = "this strategy needs the variance of an unbiased codec; add a method variance(size) to the codec"
         raise ScenarioError(f"uplink.codec: {text}")
 
 
-def sends_changes(rule: Rule, population: Population) -> bool:
+def sends_memory_differences(rule: Rule, population: Population) -> bool:
     """Return whether clients upload changes to vectors that they also store, such as control variates."""
     empty, empty_cohort = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
-    for part in (rule, rule.corrected_by()):
-        if part is not None and part.memories:
+    for part in (rule, rule.get_correction()):
+        if part is not None and part.stored_vectors:
             requests = part.ask(part.start(empty, population), empty_cohort).values()
-            if any(request.vector in part.memories for request in requests):
+            if any(request.uploaded_vector in part.stored_vectors for request in requests):
                 return True
     return False
 
 
 def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
     """Return how many numbers a client sends, for a model with `size` parameters."""
-    num_scalars = scenario.client.work.scalars(scenario.client)
+    num_scalars = scenario.client.work.count_scalars(scenario.client)
     return size if num_scalars is None else num_scalars
 
 
 def count_upload_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
-    num_values, codec = count_uploaded_numbers(scenario, size), scenario.uplink or Nothing()
-    return (codec.nbytes(num_values) if num_values else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.
+    num_values, codec = count_uploaded_numbers(scenario, size), scenario.uplink or NoCompression()
+    return (
+        (codec.count_bytes(num_values) if num_values else 0) + nbytes - VALUE_BYTES * size
+    )  # Buffers are not compressed.

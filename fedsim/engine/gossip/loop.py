@@ -16,16 +16,16 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.backends.grid import CollectedReplies
 from fedsim.core.contracts import Parameters
-from fedsim.engine.gossip.measure import compute_gossip_metrics, evaluation_metrics
+from fedsim.engine.gossip.measure import compute_evaluation_metrics, compute_gossip_metrics
 from fedsim.engine.round.rounds import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
-from fedsim.server.gossip import GossipStrategy, PeerOutcome, decode_replies
+from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
-from fedsim.strategies.peers.mixing import MixingRows, spectral_gap
+from fedsim.strategies.peers.mixing import MixingRows, compute_spectral_gap
 
 
 @dataclass(frozen=True)
-class PeerProgress:
+class GossipProgress:
     """The state of a gossip run after a round, except the models, which the nodes save themselves.
 
     `window` holds the mixing weights of the latest rounds, for the spectral gap. It starts with empty rows.
@@ -38,28 +38,30 @@ class PeerProgress:
 
 
 @dataclass(kw_only=True)
-class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
+class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     """The training loop without a server: in each round, clients train their own models and average with neighbors."""
 
     strategy: GossipStrategy
     mean_is_finite: bool = True
 
-    def initial_progress(self) -> PeerProgress:
+    def create_initial_progress(self) -> GossipProgress:
         """Return the state of a gossip run before round 1."""
-        return PeerProgress(0, self.strategy.begin(), (MixingRows.empty(),) * self.strategy.rule.spectral_window)
+        return GossipProgress(
+            0, self.strategy.initialize_state(), (MixingRows.empty(),) * self.strategy.rule.spectral_window
+        )
 
-    def restore_strategy(self, progress: PeerProgress) -> None:
+    def restore_strategy(self, progress: GossipProgress) -> None:
         """Give the gossip strategy its saved state: the undelivered messages and when each client trains next."""
         self.strategy.state = progress.gossip
 
-    def choose(self, round: int) -> Sequence[Message]:
+    def choose_participants(self, round: int) -> Sequence[Message]:
         """Choose the available clients that train in this round, and build the messages for their nodes."""
         return list(self.strategy.configure_train(round, ArrayRecord(), ConfigRecord(), self.grid))
 
-    def step(self, round: int, replies: CollectedReplies) -> CompletedRound[PeerOutcome]:
+    def step(self, round: int, replies: CollectedReplies) -> CompletedRound[GossipRoundResult]:
         """Finish a gossip round: each client that has trained averages its model with the models of its neighbors."""
         strategy, train_seconds = self.strategy, replies.host_seconds
-        failures = self.call_timed("step_s", strategy.receive_trained, round, replies.replies)
+        failures = self.call_timed("step_s", strategy.receive_train_replies, round, replies.replies)
         self.check_failures(round, failures)
         messages = self.call_timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
         sent = self.call_timed("send_s", self.grid.send_work, messages)
@@ -72,27 +74,27 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         }
         return CompletedRound(self.environment.compute_attendance(round), outcome, host_seconds)
 
-    def advance(self, round: int, completed: CompletedRound[PeerOutcome]) -> dict[str, float]:
+    def advance_state(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
         """Update the state of the gossip run after a round, and return the round's metrics."""
         assert self.strategy.state is not None
         before, outcome, arrivals = self.progress, completed.outcome, completed.attendance.arrivals
-        self._progress = PeerProgress(
+        self._progress = GossipProgress(
             round,
             self.strategy.state,
             (*before.window[1:], outcome.exchange.rows),
             before.virtual_s + (arrivals.seconds if arrivals is not None else 0.0),
         )
-        plan = self.experiment.peer_plan
+        plan = self.experiment.gossip_plan
         assert plan is not None
         values = compute_gossip_metrics(outcome, completed.attendance, self.experiment.trainer.layout, plan)
         if arrivals is not None:
             values["virtual_s"] = self.progress.virtual_s
         if values.get("num_degenerate"):
             text = "variance correction was skipped for averages with zero variance (such as the mean of A and -A)"
-            self.emit(Notice(run=self.run, round=round, kind="degenerate", text=text))
-        return {**values, **self.phase_seconds(completed.host_seconds)}
+            self.emit(Notice(run=self.run_id, round=round, kind="degenerate", text=text))
+        return {**values, **self.compute_round_timings(completed.host_seconds)}
 
-    def is_finite(self) -> bool:
+    def is_model_finite(self) -> bool:
         """Return whether the mean of all clients' models was free of NaN and infinity at the latest evaluation."""
         return self.mean_is_finite
 
@@ -102,11 +104,11 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         strategy = self.strategy
         self._exchange_messages(strategy.configure_evaluate(round, ArrayRecord(), ConfigRecord(), self.grid))
         replies = decode_replies(self._exchange_messages(strategy.configure_evaluate_models(round, self.grid)))
-        values = evaluation_metrics(replies, self.experiment.population.num_clients)
+        values = compute_evaluation_metrics(replies, self.experiment.population.num_clients)
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
         if window:
-            values["spectral_gap"] = spectral_gap(window, self.experiment.population.num_clients)
+            values["spectral_gap"] = compute_spectral_gap(window, self.experiment.population.num_clients)
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
         self.report_evaluation(round, values, perf_counter() - start)
 
@@ -122,7 +124,7 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         as one array, from which `params_sha256` is computed.
         """
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
-        nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
+        nodes = np.empty((count, layout.total_size), np.float32)  # (N, d + b)
         arguments = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
         for clients, models in self.grid.call_nodes("export", arguments).values():
             nodes[clients] = models

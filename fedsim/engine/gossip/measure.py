@@ -8,15 +8,15 @@ import numpy as np
 
 from fedsim.clients.evaluation import rename_to_metrics
 from fedsim.clients.gossip.merge import TensorSlices
-from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.gossip.node import GossipSettings
 from fedsim.core import Layout
-from fedsim.core.sums import add_exactly
+from fedsim.core.sums import sum_statistics_exactly
 from fedsim.engine.round.measure import compute_participation_metrics
-from fedsim.participation.environment import Attendance
+from fedsim.participation.environment import RoundAttendance
 from fedsim.server.coordinator import sum_in_order
-from fedsim.server.gossip import PeerOutcome, PeerReply
+from fedsim.server.gossip import GossipReply, GossipRoundResult
 
-TENSOR_MEANS = (
+PER_TENSOR_METRICS = (
     ("variance_before", "clients", "variance_before"),
     ("variance_trained", "clients", "variance_trained"),
     ("variance_merged", "merged", "variance_merged"),
@@ -26,20 +26,20 @@ TENSOR_MEANS = (
 
 
 def compute_gossip_metrics(
-    outcome: PeerOutcome, attendance: Attendance, layout: Layout, plan: PeerPlan
+    outcome: GossipRoundResult, attendance: RoundAttendance, layout: Layout, plan: GossipSettings
 ) -> dict[str, float]:
     """Return the metrics of one round of gossip."""
-    statistics = add_exactly(reply.values["statistics"] for reply in outcome.trained)
+    statistics = sum_statistics_exactly(reply.values["statistics"] for reply in outcome.train_replies)
     clients = statistics.get("clients", 0.0)
     exchange = outcome.exchange
     num_sent = exchange.attempted - exchange.dropped
     tensors = TensorSlices.from_layout(layout, plan.tensors)
-    statistics_bytes = 16 * len(tensors.names) if plan.correct or plan.track else 0
+    statistics_bytes = 16 * len(tensors.names) if plan.restores_variance or plan.reports_variance else 0
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
-        "messages": float(2 * (len(outcome.trained) + len(outcome.merged))),
+        "messages": float(2 * (len(outcome.train_replies) + len(outcome.merge_replies))),
         "bytes_down": float(outcome.bytes_down),
-        "bytes_up": float(sum(reply.nbytes for reply in (*outcome.trained, *outcome.merged))),
+        "bytes_up": float(sum(reply.nbytes for reply in (*outcome.train_replies, *outcome.merge_replies))),
         "messages_attempted": float(exchange.attempted),
         "messages_dropped": float(exchange.dropped),
         "messages_delivered": float(exchange.delivered),
@@ -51,30 +51,30 @@ def compute_gossip_metrics(
     return values | _compute_tensor_metrics(outcome, tensors, int(clients))
 
 
-def _compute_tensor_metrics(outcome: PeerOutcome, tensors: TensorSlices, clients: int) -> dict[str, float]:
+def _compute_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
     """Return the metrics of gossip's variance correction per tensor: means over clients, and the largest factor."""
-    replies = (*outcome.trained, *outcome.merged)
-    counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
+    replies = (*outcome.train_replies, *outcome.merge_replies)
+    counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}
     values: dict[str, float] = {}
-    for key, count_key, metric in TENSOR_MEANS:
+    for key, count_key, metric in PER_TENSOR_METRICS:
         sums = sum_in_order([reply.values[key] for reply in replies if key in reply.values])
         if sums is not None and counts[count_key]:
             values |= {
                 f"{metric}.{name}": float(v) / counts[count_key] for name, v in zip(tensors.names, sums, strict=True)
             }
-    largest = [reply.values["factor_max"] for reply in outcome.merged if "factor_max" in reply.values]
+    largest = [reply.values["factor_max"] for reply in outcome.merge_replies if "factor_max" in reply.values]
     if largest and counts["merged"]:
         max_factors = np.max(np.array(largest), axis=0)
         values |= {
             f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, max_factors, strict=True)
         }
-    vanished = sum_in_order([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
+    vanished = sum_in_order([reply.values["vanished"] for reply in outcome.merge_replies if "vanished" in reply.values])
     if vanished is not None:
         values["num_degenerate"] = float(vanished.sum())
     return values
 
 
-def evaluation_metrics(replies: Sequence[PeerReply], num_clients: int) -> dict[str, float]:
+def compute_evaluation_metrics(replies: Sequence[GossipReply], num_clients: int) -> dict[str, float]:
     """Return a gossip run's evaluation metrics: those of the mean model, and statistics over the clients' models."""
     mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
     values = rename_to_metrics(mean)

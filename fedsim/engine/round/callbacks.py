@@ -24,11 +24,11 @@ class Callbacks:
     """
 
     functions: Sequence[Callback] = ()
-    reason: str | None = None
-    queue: dict[int, dict[str, float]] = field(default_factory=dict)
-    evaluation: dict[str, float] = field(default_factory=dict)
-    last_reported: int = -1
-    error: FedsimError | None = None
+    stop_reason: str | None = None
+    pending_metrics: dict[int, dict[str, float]] = field(default_factory=dict)
+    latest_evaluation: dict[str, float] = field(default_factory=dict)
+    last_reported_round: int = -1
+    deferred_error: FedsimError | None = None
 
     @classmethod
     def from_argument(cls, given: Callback | Sequence[Callback]) -> Callbacks:
@@ -42,32 +42,32 @@ class Callbacks:
     def __bool__(self) -> bool:
         return bool(self.functions)
 
-    def enqueue(self, round: int, metrics: Mapping[str, float]) -> None:
+    def enqueue_metrics(self, round: int, metrics: Mapping[str, float]) -> None:
         """Queue a round's metrics for the callbacks, unless the round is repeated after a rollback to a checkpoint."""
-        if self.functions and round > self.last_reported:
-            self.queue[round] = {name: float(value) for name, value in metrics.items()}
+        if self.functions and round > self.last_reported_round:
+            self.pending_metrics[round] = {name: float(value) for name, value in metrics.items()}
 
     def store_evaluation(self, round: int, metrics: Mapping[str, float]) -> None:
         """Store the evaluation metrics for the callbacks. The initial model's evaluation is queued as round 0."""
-        self.evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in metrics.items()}
+        self.latest_evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in metrics.items()}
         if round == 0:
-            self.enqueue(round, {})
+            self.enqueue_metrics(round, {})
 
-    def dispatch_early(self) -> None:
+    def dispatch_deferring_errors(self) -> None:
         """Call the callbacks now to learn whether they stop the run, but defer their errors to the next `dispatch`."""
         try:
             self.dispatch()
         except FedsimError as error:
-            self.error = error
+            self.deferred_error = error
 
     def dispatch(self) -> None:
         """Call the callbacks for every queued round. If one fails, raise PluginError with its file and line."""
-        if self.error is not None:
-            raise self.error
-        while self.queue:
-            round = min(self.queue)
-            metrics = self.evaluation | self.queue.pop(round)
-            self.last_reported = round
+        if self.deferred_error is not None:
+            raise self.deferred_error
+        while self.pending_metrics:
+            round = min(self.pending_metrics)
+            metrics = self.latest_evaluation | self.pending_metrics.pop(round)
+            self.last_reported_round = round
             for function in self.functions:
                 name = getattr(function, "__name__", type(function).__name__)
                 try:
@@ -77,5 +77,5 @@ class Callbacks:
                 except Exception as error:
                     raise wrap_user_error(f"round {round}, callback {name}", error) from error
                 # Only a real bool counts. A number or a list that a function happens to return does not stop the run.
-                if isinstance(result, bool | np.bool_) and result and self.reason is None:
-                    self.reason = f"the callback {name} returned True after round {round}"
+                if isinstance(result, bool | np.bool_) and result and self.stop_reason is None:
+                    self.stop_reason = f"the callback {name} returned True after round {round}"

@@ -8,7 +8,7 @@ from math import isnan, nan
 
 from fedsim.core.state import SAVED_AS
 from fedsim.metrics.registry import higher_is_better
-from fedsim.scenario import Stop
+from fedsim.scenario import EarlyStoppingConfig
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class EarlyStopping:
     virtual_s: float = 0.0
     finite: bool = True
 
-    def after_round(self, values: Mapping[str, float]) -> EarlyStopping:
+    def add_round_costs(self, values: Mapping[str, float]) -> EarlyStopping:
         """Return the early stopping state with a round's traffic and simulated time added to the totals."""
         down_and_up = values.get("bytes_down", 0.0) + values.get("bytes_up", 0.0)
         # Gossip has no server, so it reports `bytes_exchanged` instead of `bytes_down` and `bytes_up`.
@@ -38,12 +38,12 @@ class EarlyStopping:
         # `virtual_s` is already cumulative, but the bytes are per round.
         return replace(self, sent_bytes=sent, virtual_s=values.get("virtual_s", self.virtual_s))
 
-    def observe(self, stop: Stop | None, values: Mapping[str, float]) -> EarlyStopping:
+    def observe_metrics(self, stop: EarlyStoppingConfig | None, values: Mapping[str, float]) -> EarlyStopping:
         """Return the early stopping state updated with the monitored metric, if `values` contains that metric.
 
         >>> stopping = EarlyStopping()
         >>> for loss in (3.0, 2.0, 2.5):
-        ...     stopping = stopping.observe(Stop(metric="test_loss", patience=2), {"test_loss": loss})
+        ...     stopping = stopping.observe_metrics(EarlyStoppingConfig(metric="test_loss", patience=2), {"test_loss": loss})
         >>> stopping.best_value, stopping.latest_value, stopping.values_since_best
         (2.0, 2.5, 1)
         """
@@ -55,21 +55,21 @@ class EarlyStopping:
             return replace(self, latest_value=value, best_value=value, values_since_best=0)
         return replace(self, latest_value=value, values_since_best=self.values_since_best + 1)
 
-    def stops_without_progress(self, stop: Stop, round: int) -> bool:
+    def stops_without_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
         """Return whether the run stops for lack of progress, rather than for reaching a target or a budget.
 
         >>> stopping = EarlyStopping(latest_value=0.3, values_since_best=5)
-        >>> stopping.stops_without_progress(Stop(metric="test_accuracy", patience=5), round=20)
+        >>> stopping.stops_without_progress(EarlyStoppingConfig(metric="test_accuracy", patience=5), round=20)
         True
         """
         return self.find_stop_reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None
 
-    def find_stop_reason(self, stop: Stop | None, round: int | None = None) -> str | None:
+    def find_stop_reason(self, stop: EarlyStoppingConfig | None, round: int | None = None) -> str | None:
         """Return why the run should stop now, or None to continue. `round` is the round that was just evaluated.
 
-        >>> EarlyStopping(latest_value=0.91).find_stop_reason(Stop(metric="test_accuracy", target=0.9))
+        >>> EarlyStopping(latest_value=0.91).find_stop_reason(EarlyStoppingConfig(metric="test_accuracy", target=0.9))
         'test_accuracy has reached 0.91, the target is 0.9'
-        >>> stop = Stop(metric="test_accuracy", worse_than=((20, 0.5),))
+        >>> stop = EarlyStoppingConfig(metric="test_accuracy", worse_than=((20, 0.5),))
         >>> EarlyStopping(latest_value=0.3).find_stop_reason(stop, round=20)
         'test_accuracy is 0.3 in round 20, worse than 0.5'
         """

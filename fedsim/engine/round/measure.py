@@ -17,23 +17,23 @@ import numpy.typing as npt
 from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
-from fedsim.core.messages import PAYLOAD
+from fedsim.core.messages import PAYLOAD_BYTES
 from fedsim.core.state import SAVED_AS
-from fedsim.models.lora.factors import Adapters
-from fedsim.participation.environment import Attendance
-from fedsim.server.adapters import relative_error
+from fedsim.models.lora.factors import AdapterLayout
+from fedsim.participation.environment import RoundAttendance
+from fedsim.server.adapters import compute_relative_error
 from fedsim.server.coordinator import RoundResult
 
 Arrays = dict[str, npt.NDArray[Any]]
-CRASHES = ("raised", "non-finite", "shape", "timeout", "crash", "host")
+CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host")
 """The kinds of client failure that count in `num_crashed`. The other kinds are lost messages."""
 
 
 def compute_participation_metrics(
-    cohort: Cohort, failures: Sequence[Failure], attendance: Attendance
+    cohort: Cohort, failures: Sequence[Failure], attendance: RoundAttendance
 ) -> dict[str, float]:
     """Return a round's client counts by metric name: how many were invited, took part, failed or were late."""
-    crashed = sum(failure.kind in CRASHES for failure in failures)
+    crashed = sum(failure.kind in CRASH_KINDS for failure in failures)
     values = {
         "cohort_size": float(len(cohort)),
         "empty_round": float(len(cohort) == 0),
@@ -47,11 +47,11 @@ def compute_participation_metrics(
     return values
 
 
-def round_metrics(
+def compute_round_metrics(
     outcome: RoundResult,
     totals: RunTotals,
     traffic: Mapping[str, float],
-    attendance: Attendance,
+    attendance: RoundAttendance,
     rule: Strategy,
     population: Population,
     params: Parameters,
@@ -62,19 +62,19 @@ def round_metrics(
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
         # In float32, the squares overflow long before the parameters do.
-        "params_norm": sqrt(square_norm(params.astype(np.float64))),
-        "update_norm": 0.0 if outcome.update is None else sqrt(square_norm(outcome.update)),
+        "params_norm": sqrt(compute_squared_norm(params.astype(np.float64))),
+        "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
     }
-    if outcome.used is not None:  # Only a rule that is linear in the clients' updates has coefficients.
-        values["objective_tv"] = totals.total_variation(population.weights)
-    if outcome.adapters is not None:
-        values["aggregation_error"] = relative_error(outcome.adapters)
+    if outcome.coefficients is not None:  # Only a rule that is linear in the clients' updates has coefficients.
+        values["objective_tv"] = totals.compute_total_variation(population.weights)
+    if outcome.lora_error is not None:
+        values["aggregation_error"] = compute_relative_error(outcome.lora_error)
     if clients:
         if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
             values["train_loss"] = statistics["loss"] / clients
         values |= average_custom_metrics(statistics)
         if outcome.cohort_sum is not None:
-            values["update_variance"] = update_variance(
+            values["update_variance"] = compute_update_variance(
                 clients, statistics["delta_square"], outcome.cohort_sum / clients
             )
     values |= traffic
@@ -88,7 +88,7 @@ def round_metrics(
         values["staleness_max"] = float(outcome.cohort.delays.max())
     if totals.staleness is not None:
         values["client_updates"] = float(totals.staleness.sum())
-    if rule.remembers:
+    if rule.stores_updates:
         ages = totals.compute_memory_ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
@@ -131,7 +131,7 @@ def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> 
 
 
 @dataclass(frozen=True)
-class WeightTotals:
+class InverseProbabilityTotals:
     """Running sums for a strategy, such as FedAU, that weights each client by an estimate of its inverse probability.
 
     Attributes
@@ -146,9 +146,11 @@ class WeightTotals:
     square: Vector
     cutoffs: Ids
 
-    def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> WeightTotals:
+    def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> InverseProbabilityTotals:
         """Return the sums with one more round, given each client's weight in that round and whether it was capped."""
-        return WeightTotals(self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff)
+        return InverseProbabilityTotals(
+            self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff
+        )
 
     def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
         """Return per-client metrics of the estimated weights: mean, variance, times capped and, if known, the bias."""
@@ -182,36 +184,40 @@ class RunTotals:
     effective_weights: Vector = field(metadata={SAVED_AS: "effective"})
     virtual_s: float = 0.0
     traffic_bytes: float = 0.0
-    weights: WeightTotals | None = None
+    weights: InverseProbabilityTotals | None = None
     unfetched_base_rank: Ids | None = field(default=None, metadata={SAVED_AS: "missed"})
     staleness: Ids | None = None
 
     @staticmethod
-    def start(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
+    def create_initial(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
         """Return a run's statistics before round 1. `diagnostics` shows if the strategy estimates client weights."""
         zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
         return RunTotals(
-            counts, zeros, weights=WeightTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None
+            counts,
+            zeros,
+            weights=InverseProbabilityTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None,
         )
 
-    def add_round(self, outcome: RoundResult, attendance: Attendance, traffic: Mapping[str, float]) -> RunTotals:
+    def add_round(self, outcome: RoundResult, attendance: RoundAttendance, traffic: Mapping[str, float]) -> RunTotals:
         """Return the run's statistics with a round added. `traffic` holds the round's bytes in each direction."""
         cohort = outcome.cohort
         effective_weights = (
             self.effective_weights.copy()
         )  # States are immutable, because a rollback needs the earlier totals.
-        if outcome.used is not None:
-            if outcome.used.stale is not None:
+        if outcome.coefficients is not None:
+            if outcome.coefficients.stale is not None:
                 # A client that never took part has no memory, so its coefficient had no effect.
-                effective_weights += np.where(self.last_seen > 0, outcome.used.stale, 0.0)
-            np.add.at(effective_weights, cohort.clients, outcome.used.fresh)  # A client can be in a buffer twice.
+                effective_weights += np.where(self.last_seen > 0, outcome.coefficients.stale, 0.0)
+            np.add.at(
+                effective_weights, cohort.clients, outcome.coefficients.fresh
+            )  # A client can be in a buffer twice.
         last_seen = self.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
         weights, diagnostics = self.weights, outcome.diagnostics.vectors
         if weights is not None:
             weights = weights.add_round(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
         unfetched_base_rank = self.unfetched_base_rank
-        rank = 0 if outcome.adapters is None else outcome.adapters.base_rank
+        rank = 0 if outcome.lora_error is None else outcome.lora_error.base_rank
         if rank or unfetched_base_rank is not None:
             unfetched_base_rank = (
                 np.zeros_like(last_seen) if unfetched_base_rank is None else unfetched_base_rank.copy()
@@ -239,7 +245,7 @@ class RunTotals:
         seen = self.last_seen[self.last_seen > 0]
         return round - seen
 
-    def total_variation(self, target: Vector) -> float:
+    def compute_total_variation(self, target: Vector) -> float:
         """Return the total variation distance between the clients' actual and intended weights in the objective.
 
         A distance of 0 means that uneven participation has not biased the objective.
@@ -255,7 +261,7 @@ class RunTotals:
         vectors: Arrays = {
             "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights
         }
-        if rule.remembers:
+        if rule.stores_updates:
             vectors["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
         if self.staleness is not None:
             vectors["staleness_histogram"] = self.staleness
@@ -266,8 +272,8 @@ class RunTotals:
 
 def compute_traffic(
     outcome: RoundResult,
-    attendance: Attendance,
-    adapters: Adapters | None = None,
+    attendance: RoundAttendance,
+    adapters: AdapterLayout | None = None,
     unfetched_base_rank: Ids | None = None,
 ) -> dict[str, float]:
     """Return the bytes that a round sends down (the model to each invited client) and up (the participants' updates).
@@ -279,38 +285,38 @@ def compute_traffic(
     if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}
     down, up = (attendance.model_bytes + extra for extra in outcome.extra_bytes)
-    compressed_bytes = outcome.cohort.statistics.get(PAYLOAD)
+    compressed_bytes = outcome.cohort.statistics.get(PAYLOAD_BYTES)
     uploaded = len(outcome.cohort) * up if compressed_bytes is None else compressed_bytes
     base_bytes = (
         0
         if adapters is None or unfetched_base_rank is None
-        else adapters.count_base_bytes(unfetched_base_rank[attendance.scheduled])
+        else adapters.count_base_download_bytes(unfetched_base_rank[attendance.scheduled])
     )
     return {"bytes_down": float(len(attendance.scheduled) * down + base_bytes), "bytes_up": float(uploaded)}
 
 
-def square_norm(vector: npt.NDArray[np.float64]) -> float:
+def compute_squared_norm(vector: npt.NDArray[np.float64]) -> float:
     """Return ||vector||^2. This avoids BLAS, whose rounding depends on the number of threads.
 
-    >>> square_norm(np.array([3.0, 4.0]))
+    >>> compute_squared_norm(np.array([3.0, 4.0]))
     25.0
     """
     return float(np.einsum("i,i->", vector, vector))
 
 
-def update_variance(count: float, square_norms: float, mean: npt.NDArray[np.float64]) -> float:
+def compute_update_variance(count: float, square_norms: float, mean: npt.NDArray[np.float64]) -> float:
     """Return the variance of the clients' updates from their number, their summed squared norms and their mean (d,).
 
     For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
     The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
     The variance of no updates is 0.
 
-    >>> update_variance(2, 0.0 + 4.0, np.array([1.0]))
+    >>> compute_update_variance(2, 0.0 + 4.0, np.array([1.0]))
     1.0
     """
     if count == 0:
         return 0.0
     mean_square = square_norms / count
-    variance = mean_square - square_norm(mean)
+    variance = mean_square - compute_squared_norm(mean)
     noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
     return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

@@ -11,10 +11,10 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 import numpy.typing as npt
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, Work
+from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork
 from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Parameters
-from fedsim.core.messages import LAST_OF_ONE
+from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.core.state import SAVED_AS
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
@@ -24,8 +24,8 @@ from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.participation import ScheduleHash
-from fedsim.participation.environment import Attendance, Environment
-from fedsim.scenario.plugins import plugin_location_suffix
+from fedsim.participation.environment import ParticipationSimulator, RoundAttendance
+from fedsim.scenario.plugins import format_plugin_location
 from fedsim.system.signals import StopSignals
 
 P = ParamSpec("P")
@@ -59,7 +59,7 @@ ProgressT = TypeVar("ProgressT", bound=LoopProgress)
 OutcomeT = TypeVar("OutcomeT", bound=StepOutcome)
 
 
-def no_hook(point: str, round: int) -> None:
+def ignore_phase(point: str, round: int) -> None:
     """Do nothing. This is the default for `on_phase`, the function that is called before each phase of a round."""
 
 
@@ -75,7 +75,7 @@ class RunState(Generic[ProgressT]):
 class CompletedRound(Generic[OutcomeT]):
     """A round whose updates are aggregated: the invited clients, the strategy's result, and each worker's busy time."""
 
-    attendance: Attendance
+    attendance: RoundAttendance
     outcome: OutcomeT
     host_seconds: Mapping[str, float]
 
@@ -113,28 +113,28 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     """
 
     experiment: Experiment
-    environment: Environment
+    environment: ParticipationSimulator
     grid: NodeGrid
-    run: str
-    schedule: ScheduleHash
+    run_id: str
+    schedule_hash: ScheduleHash
     emit: Callable[[Event], None]
     csv: RoundsCsv
     signals: StopSignals
-    checkpoint: Callable[[], None] | None = None
-    at: Callable[[str, int], None] = no_hook
+    write_checkpoint: Callable[[], None] | None = None
+    on_phase: Callable[[str, int], None] = ignore_phase
     before_round: Callable[[int], None] | None = None
-    metrics: Sequence[Metric] = ()
+    custom_metric_definitions: Sequence[Metric] = ()
     callbacks: Callbacks = field(default_factory=Callbacks)
     early_stopping: EarlyStopping = field(default_factory=EarlyStopping)
-    seconds: dict[str, deque[float]] = field(default_factory=dict)
-    latest: dict[str, Any] = field(default_factory=lambda: {"final": {}, "probe": {}})
+    timing_history: dict[str, deque[float]] = field(default_factory=dict)
+    latest_results: dict[str, Any] = field(default_factory=lambda: {"final": {}, "probe": {}})
     """The results of the latest evaluation and the latest probe, for the summary."""
     status: str = "completed"
-    reason: str | None = None
-    empty: bool = True
+    stop_reason: str | None = None
+    all_rounds_empty: bool = True
     """Whether no client has taken part in any round that this process ran."""
-    clock: dict[str, float] = field(default_factory=dict)
-    completed: CompletedRound[OutcomeT] | None = None
+    round_timings: dict[str, float] = field(default_factory=dict)
+    last_completed: CompletedRound[OutcomeT] | None = None
     _progress: ProgressT | None = None
 
     @property
@@ -167,28 +167,28 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self.status = self._determine_status(rounds)  # A resumed run may already meet a stop condition.
         while self.status == "completed" and self.progress.round < end:
             round = self.progress.round + 1
-            self.clock = {}
+            self.round_timings = {}
             probe = self.experiment.scenario.probe
-            probe_metrics = {} if probe is None else self.probe(round)
+            probe_metrics = {} if probe is None else self.run_probe(round)
             if self.before_round is not None:
                 self.before_round(round)
-            self.at("choose", round)
-            work = self.call_timed("choose_s", self.choose, round)
-            self.at("send", round)
+            self.on_phase("choose", round)
+            work = self.call_timed("choose_s", self.choose_participants, round)
+            self.on_phase("send", round)
             sent = self.call_timed("send_s", self.grid.send_work, work)
-            self.at("collect", round)
+            self.on_phase("collect", round)
             start = perf_counter()
             # The caller trains the clients now, possibly in one batch with those of other runs.
             replies = yield PendingRound(self.grid, sent)
-            self.clock["collect_s"] = perf_counter() - start if replies.seconds is None else replies.seconds
-            self.at("step", round)
+            self.round_timings["collect_s"] = perf_counter() - start if replies.seconds is None else replies.seconds
+            self.on_phase("step", round)
             # Signals are deferred here, so that the step, the record and the checkpoint happen together or not at all.
             with self.signals.deferring():
-                self.completed = completed = self.step(round, replies)
-                self.at("record", round)
-                self.record(round, completed, probe_metrics, last=round == rounds)
-                self.at("save", round)
-                self.save(round)
+                self.last_completed = completed = self.step(round, replies)
+                self.on_phase("record", round)
+                self.record_round(round, completed, probe_metrics, last=round == rounds)
+                self.on_phase("save", round)
+                self.save_checkpoint_if_due(round)
             if self.callbacks.functions:
                 self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
             self.status = self._determine_status(rounds)
@@ -209,75 +209,77 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """Return whether the run has "diverged", "stopped" early, or neither ("completed"), and store the reason."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
-            hint = plugin_location_suffix(scenario.strategy)
-            self.reason = f"round {self.progress.round}: the global model is no longer finite{hint}"
+            hint = format_plugin_location(scenario.strategy)
+            self.stop_reason = f"round {self.progress.round}: the global model is no longer finite{hint}"
             return "diverged"
         if self.progress.round >= rounds:  # A condition that is first met in the last round does not stop anything.
             return "completed"
         condition_met = (
             None if scenario.stop is None else self.early_stopping.find_stop_reason(scenario.stop, self.progress.round)
         )
-        self.reason = condition_met or self.callbacks.reason
-        return "completed" if self.reason is None else "stopped"
+        self.stop_reason = condition_met or self.callbacks.stop_reason
+        return "completed" if self.stop_reason is None else "stopped"
 
     @abstractmethod
-    def initial_progress(self) -> ProgressT:
+    def create_initial_progress(self) -> ProgressT:
         """Return the training loop's state before round 1."""
 
     @abstractmethod
     def restore_strategy(self, progress: ProgressT) -> None:
         """Give the strategy its part of a saved training state, so that it continues from there."""
 
-    def probe(self, round: int) -> dict[str, float]:
+    def run_probe(self, round: int) -> dict[str, float]:
         """Measure the bias and variance of the next model update, and return them as metrics (by default none)."""
         return {}
 
     @abstractmethod
-    def choose(self, round: int) -> Work:
+    def choose_participants(self, round: int) -> RoundWork:
         """Choose the clients that take part in a round, and build the training tasks for their nodes."""
 
     @abstractmethod
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[OutcomeT]:
         """Aggregate the clients' replies of a round and update the models."""
 
-    def record(
+    def record_round(
         self, round: int, completed: CompletedRound[OutcomeT], probe_metrics: Mapping[str, float], *, last: bool
     ) -> None:
         """Report the round's metrics, and evaluate if that is due. After this the round counts as done."""
         start, outcome = perf_counter(), completed.outcome
-        values = {**self.advance(round, completed), **probe_metrics}
-        if self.metrics:
-            values |= self.custom_metrics(self.with_models(Round(round, outcome.cohort.clients, values), completed))
-        self.environment.add_to_hash(self.schedule, completed.attendance)
-        self.empty = self.empty and not len(outcome.cohort)
+        values = {**self.advance_state(round, completed), **probe_metrics}
+        if self.custom_metric_definitions:
+            values |= self.compute_custom_metrics(
+                self.attach_models(Round(round, outcome.cohort.clients, values), completed)
+            )
+        self.environment.add_to_hash(self.schedule_hash, completed.attendance)
+        self.all_rounds_empty = self.all_rounds_empty and not len(outcome.cohort)
         self.report_evaluations(wait=False)  # Report the evaluations that have finished before reporting this round.
-        scenario, finite = self.experiment.scenario, self.is_finite()
+        scenario, finite = self.experiment.scenario, self.is_model_finite()
         if scenario.stop is not None:
-            self.early_stopping = self.early_stopping.after_round(values).observe(scenario.stop, values)
+            self.early_stopping = self.early_stopping.add_round_costs(values).observe_metrics(scenario.stop, values)
             # If the run stops in this round, the round is evaluated even if no evaluation is due. No round number is
             # passed here, because `stop.worse_than` is checked after the evaluation.
             last = last or self.early_stopping.find_stop_reason(scenario.stop) is not None
         due = finite and (last or self._is_evaluation_due(round))
         if self.callbacks.functions:
-            self.callbacks.enqueue(round, values)
+            self.callbacks.enqueue_metrics(round, values)
             if not due:  # The last round is always evaluated, so we must know now whether a callback stops the run.
-                self.callbacks.dispatch_early()
-                due = finite and self.callbacks.reason is not None
+                self.callbacks.dispatch_deferring_errors()
+                due = finite and self.callbacks.stop_reason is not None
         # This excludes the time to write the row, which the row itself cannot contain.
         values["record_s"] = perf_counter() - start
         self.csv.add(round, values, awaits_evaluation=due)
         vectors = {"participants": outcome.cohort.clients}
         if due:
-            vectors |= self.vectors(round, completed)
-        self.emit(RoundDone(run=self.run, round=round, values=values, vectors=vectors))
+            vectors |= self.build_client_vectors(round, completed)
+        self.emit(RoundDone(run=self.run_id, round=round, values=values, vectors=vectors))
         for failure in outcome.failures:
-            self.emit(build_failure_notice(self.run, round, failure))
+            self.emit(build_failure_notice(self.run_id, round, failure))
         if due:
             self.evaluate(round)
             # Wait only if the evaluation could stop the run before the next round.
             self.report_evaluations(wait=self._can_evaluation_stop_run)
         # Checked again, because gossip learns only from an evaluation whether its models are finite.
-        self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_finite()))
+        self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_model_finite()))
         timings = {name: value for name, value in values.items() if name.endswith("_s")}
         self.add_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
 
@@ -293,24 +295,26 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         thresholds = () if scenario.stop is None else scenario.stop.worse_than or ()
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
-    def with_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
+    def attach_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
         """Add the current models to the round information that custom metrics receive."""
         return round
 
-    def custom_metrics(self, round: Round) -> dict[str, float]:
+    def compute_custom_metrics(self, round: Round) -> dict[str, float]:
         """Compute the user-defined metrics of a round, and return them by name."""
-        return {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
+        return {
+            metric.name: float(metric.of(round)) for metric in self.custom_metric_definitions if metric.of is not None
+        }
 
     @abstractmethod
-    def advance(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
+    def advance_state(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
         """Update the training loop's state with a completed round, and return the round's metrics."""
 
-    def vectors(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
+    def build_client_vectors(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
         """Return the metrics that have one value per client. They are reported only in rounds with an evaluation."""
         return {}
 
     @abstractmethod
-    def is_finite(self) -> bool:
+    def is_model_finite(self) -> bool:
         """Return whether the model is free of NaN and infinity."""
 
     @abstractmethod
@@ -328,28 +332,28 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
         `vectors` holds the scores of the individually evaluated clients.
         """
-        self.latest["final"] = {"round": round, **values}
+        self.latest_results["final"] = {"round": round, **values}
         self.callbacks.store_evaluation(round, values)
         # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a
         # different round than a run that was planned longer from the start.
         if self._is_evaluation_due(round):
-            self.early_stopping = self.early_stopping.observe(self.experiment.scenario.stop, values)
+            self.early_stopping = self.early_stopping.observe_metrics(self.experiment.scenario.stop, values)
         values = {**values, "evaluate_s": seconds}
         self.add_timings({"evaluate_s": seconds})
         self.csv.add_evaluation(round, values)
-        self.emit(Evaluated(run=self.run, round=round, values=values, vectors=vectors or {}))
+        self.emit(Evaluated(run=self.run_id, round=round, values=values, vectors=vectors or {}))
 
     def cancel_evaluations(self) -> None:
         """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""
         return
 
-    def save(self, round: int) -> None:
+    def save_checkpoint_if_due(self, round: int) -> None:
         """Write a checkpoint if the round is a multiple of `checkpoint.every`."""
         every = self.experiment.scenario.checkpoint and self.experiment.scenario.checkpoint.every
-        if self.checkpoint is not None and every and round % every == 0:
+        if self.write_checkpoint is not None and every and round % every == 0:
             self.report_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
             start = perf_counter()
-            self.checkpoint()
+            self.write_checkpoint()
             self.add_timings({"save_s": perf_counter() - start})
 
     @abstractmethod
@@ -364,29 +368,29 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def add_timings(self, seconds: Mapping[str, float]) -> None:
         """Store timings for the summary. Only the latest rounds are kept, so that memory use is bounded."""
         for name, value in seconds.items():
-            self.seconds.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
+            self.timing_history.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
     def call_timed(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function, and add the time it takes to a phase of the current round."""
         start = perf_counter()
         result = function(*args, **kwargs)
-        self.clock[phase] = self.clock.get(phase, 0.0) + perf_counter() - start
+        self.round_timings[phase] = self.round_timings.get(phase, 0.0) + perf_counter() - start
         return result
 
-    def phase_seconds(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
+    def compute_round_timings(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
         """Return a round's timing metrics: each phase, the slowest worker's training, transfer, and idle time."""
-        timings, hosts = dict(self.clock), list(host_seconds.values())
+        timings, hosts = dict(self.round_timings), list(host_seconds.values())
         slowest = max(hosts, default=0.0)
         timings["train_s"] = slowest
         timings["ship_s"] = max(0.0, timings["collect_s"] - slowest)  # Two clocks may give a negative difference.
         timings["reduce_s"] = timings["step_s"]
         timings["idle_s"] = sum(slowest - host for host in hosts)
         # This sums only the measured phases, because `train_s` and `ship_s` are parts of `collect_s`.
-        timings["round_s"] = sum(self.clock.values())
+        timings["round_s"] = sum(self.round_timings.values())
         return timings
 
 
-AnyRounds = RoundLoop[Any, Any]
+AnyRoundLoop = RoundLoop[Any, Any]
 """The type of any training loop, with or without a server."""
 
 
@@ -411,7 +415,7 @@ def build_client_error(round: int, failures: Sequence[Failure]) -> Exception:
     if first.kind in ("non-finite", "shape"):
         return NonFiniteError(f"round {round}, client {first.client}{others}: {line}; {advice}")
     if trace.startswith("Traceback "):  # The first line names the location in the user's code.
-        line = line if LAST_OF_ONE in line else f"{line}; {advice}"
+        line = line if BATCH_OF_ONE_ADVICE in line else f"{line}; {advice}"
         error = ClientError(f"round {round}, client {first.client}{others}: {line}")
         error.details = trace
         return error

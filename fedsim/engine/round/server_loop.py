@@ -12,25 +12,25 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.backends.grid import CollectedReplies, Work
-from fedsim.core.contracts import ADDED_UP, Parameters, RuleState, Vector
+from fedsim.backends.grid import CollectedReplies, RoundWork
+from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState, Vector
 from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
-from fedsim.engine.round.measure import RunTotals, compute_traffic, round_metrics
+from fedsim.engine.round.measure import RunTotals, compute_round_metrics, compute_traffic
 from fedsim.engine.round.rounds import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
-from fedsim.participation.buffered.environment import BufferedEnvironment
+from fedsim.participation.buffered.environment import BufferedParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server import privacy
-from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
-from fedsim.server.probe import Prober
+from fedsim.server.coordinator import RoundResult, ServerState, ServerStrategy
+from fedsim.server.probe import BiasVarianceProbe
 from fedsim.server.strategy import RuleStrategy
 
-Evaluation = tuple[dict[str, float], float, Vectors]
+EvaluationResult = tuple[dict[str, float], float, Vectors]
 """The metrics of an evaluation, the seconds that it took, and the scores of the evaluated clients."""
 
 
@@ -56,27 +56,27 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     prober : measures the bias and variance of the updates, if the scenario asks for it.
     """
 
-    strategy: Coordinator
-    overlap: Executor | None = None
-    prober: Prober | None = None
-    _evaluations: list[tuple[int, Future[Evaluation]]] = field(default_factory=list)
+    strategy: ServerStrategy
+    evaluation_executor: Executor | None = None
+    prober: BiasVarianceProbe | None = None
+    _evaluations: list[tuple[int, Future[EvaluationResult]]] = field(default_factory=list)
 
-    def initial_progress(self) -> TrainingState:
+    def create_initial_progress(self) -> TrainingState:
         """Return the state before round 1, with a newly initialized global model."""
         # If each of several models is initialized separately, this is the first model's number.
         number = (0,) if getattr(self.experiment.scenario.model, "per_node", False) else ()
-        server = self.strategy.begin(self.experiment.trainer.create_initial_model(*number))
-        _, diagnostics = self.experiment.told()
-        totals = RunTotals.start(self.experiment.population.num_clients, diagnostics)
-        return TrainingState(0, server, totals, self.prober.start() if self.prober else {})
+        server = self.strategy.initialize_state(self.experiment.trainer.create_initial_model(*number))
+        _, diagnostics = self.experiment.compute_initial_diagnostics()
+        totals = RunTotals.create_initial(self.experiment.population.num_clients, diagnostics)
+        return TrainingState(0, server, totals, self.prober.initialize_compared_rules() if self.prober else {})
 
     def restore_strategy(self, progress: TrainingState) -> None:
         """Give the strategy the saved global model, and the saved states of its aggregation rule and optimizer."""
         self.strategy.state = progress.server
 
-    def probe(self, round: int) -> dict[str, float]:
+    def run_probe(self, round: int) -> dict[str, float]:
         """Measure the bias and variance of the next model update if that is due, and return them as metrics."""
-        if self.prober is None or round % self.prober.every:
+        if self.prober is None or round % self.prober.interval:
             return {}
         start = perf_counter()
         server, compared_rule_states = self.progress.server, self.progress.compared_rule_states
@@ -89,36 +89,38 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             self._compute_rescaling(round),
             server.correction,
         )
-        self.latest["probe"] = {
+        self.latest_results["probe"] = {
             "round": round,
-            **{tag: estimate.to_table() for tag, estimate in result.estimates.items()},
+            **{tag: estimate.to_dict() for tag, estimate in result.estimates.items()},
         }
         values = result.to_metrics()
-        if isinstance(self.environment, BufferedEnvironment):
+        if isinstance(self.environment, BufferedParticipationSimulator):
             buffer = self.environment.cursor.move_to(round).cohort
-            values["probe_delay"] = self.prober.measure_delay(self.grid, server, buffer)
+            values["probe_delay"] = self.prober.measure_staleness_error(self.grid, server, buffer)
         return values | {"probe_s": perf_counter() - start}
 
-    def audit(self, round: int) -> dict[str, float]:
+    def measure_running_mean_drift(self, round: int) -> dict[str, float]:
         """Measure how far the server's running means of the clients' stored vectors have drifted by rounding.
 
         Each mean is recomputed from the clients' vectors. The result maps a metric name to the largest error.
         """
         drifts: dict[str, float] = {}
-        for name, mean, weights in self.strategy.memory_means(self.progress.server, round):
+        for name, mean, weights in self.strategy.list_running_means(self.progress.server, round):
             metric = "memory_drift" if name == DELTA else "control_drift"
-            drift = float(np.linalg.norm(mean - self.grid.audit(weights, name)))
+            drift = float(np.linalg.norm(mean - self.grid.recompute_memory_sum(weights, name)))
             drifts[metric] = max(drift, drifts.get(metric, 0.0))
         return drifts
 
     def _compute_rescaling(self, round: int) -> Vector | None:
         """Return the per-client factors that rescale stored updates to a round's learning rate, or None if unused."""
         strategy = self.strategy
-        return strategy.compute_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
+        return (
+            strategy.compute_lr_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
+        )
 
-    def choose(self, round: int) -> Work:
+    def choose_participants(self, round: int) -> RoundWork:
         """Choose the clients that take part in a round, and build the training tasks for their nodes."""
-        return self.strategy.choose(round, self.grid)
+        return self.strategy.choose_participants(round, self.grid)
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[RoundResult]:
         """Aggregate the replies and update the global model. With `on_client_error: fail`, a failed client raises."""
@@ -126,7 +128,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         self.check_failures(round, outcome.failures)
         return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
 
-    def advance(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
+    def advance_state(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
         """Update the training state and the run's statistics with a completed round, and return the round's metrics."""
         server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
         assert server is not None
@@ -138,41 +140,45 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         if scalars:
             self.csv.scalars.add(round, scalars)
         traffic = compute_traffic(
-            outcome, attendance, self.experiment.adapters, self.progress.totals.unfetched_base_rank
+            outcome, attendance, self.experiment.lora_adapters, self.progress.totals.unfetched_base_rank
         )
         totals = self.progress.totals.add_round(outcome, attendance, traffic)
         compared_rule_states = (
-            self.prober.advance_shadows(self.progress.compared_rule_states, outcome.cohort) if self.prober else {}
+            self.prober.advance_compared_rules(self.progress.compared_rule_states, outcome.cohort)
+            if self.prober
+            else {}
         )
         self._progress = TrainingState(round, server, totals, compared_rule_states)
         # In params (d + b,) the buffers follow the parameters. Norms exclude them.
-        values = round_metrics(
+        values = compute_round_metrics(
             outcome, totals, traffic, attendance, rule, population, server.params[: self.experiment.trainer.layout.size]
         )
         if server.in_flight is not None:
             values["model_versions"] = float(len(server.in_flight.versions))
         every = self.experiment.scenario.memory.audit
-        audited = {} if every is None or round % every else self.audit(round)
-        return {**values, **self.phase_seconds(completed.host_seconds), **audited}
+        audited = {} if every is None or round % every else self.measure_running_mean_drift(round)
+        return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
 
-    def with_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
+    def attach_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
         """Add the new global model and the server's update to the round information that custom metrics receive."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
 
-    def vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
+    def build_client_vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
         """Return the metrics that have one value per client, from the run's statistics and the aggregation rule."""
         totals = self.progress.totals
         if totals.staleness is not None:
-            self.latest["staleness"] = summarize_staleness(totals.staleness)
+            self.latest_results["staleness"] = summarize_staleness(totals.staleness)
         rule_vectors = {
-            name: vector for name, vector in completed.outcome.diagnostics.vectors.items() if name not in ADDED_UP
+            name: vector
+            for name, vector in completed.outcome.diagnostics.vectors.items()
+            if name not in SUMMED_DIAGNOSTICS
         }
         return rule_vectors | totals.build_client_vectors(
             self.experiment.scenario.strategy, self.experiment.population, round
         )
 
-    def is_finite(self) -> bool:
+    def is_model_finite(self) -> bool:
         """Return whether the global model is free of NaN and infinity."""
         return bool(np.isfinite(self.progress.server.params).all())
 
@@ -181,7 +187,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
         In clustered FL, the arrays hold the mean model, each cluster's model, and the cluster of each client.
         """
-        params, models = self.progress.server.params, self.strategy.models(self.progress.server)
+        params, models = self.progress.server.params, self.strategy.list_models(self.progress.server)
         to_state_dict = self.experiment.trainer.to_state_dict
         if len(models) == 1:
             return to_state_dict(params), params
@@ -214,36 +220,42 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     def evaluate(self, round: int) -> None:
         """Evaluate the server's models after a round: on the workers, in a background thread, or in this thread."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
-        evaluator, complete = self.experiment.evaluator, self.experiment.trainer.complete
-        models = [(complete(params), members) for params, members in self.strategy.models(self.progress.server)]
-        per_client, scenario, population = self.experiment.judge, self.experiment.scenario, self.experiment.population
-        can_overlap = self.overlap is not None and 0 < round < scenario.rounds and not self._can_evaluation_stop_run
-        run = self._host_evaluation.run if self._host_evaluation.is_used(hidden=can_overlap) else None
+        evaluator, complete = self.experiment.evaluator, self.experiment.trainer.build_full_model
+        models = [(complete(params), members) for params, members in self.strategy.list_models(self.progress.server)]
+        per_client, scenario, population = (
+            self.experiment.client_evaluation,
+            self.experiment.scenario,
+            self.experiment.population,
+        )
+        can_overlap = (
+            self.evaluation_executor is not None and 0 < round < scenario.rounds and not self._can_evaluation_stop_run
+        )
+        run = self._host_evaluation.run if self._host_evaluation.should_use_hosts(can_overlap=can_overlap) else None
 
-        if round == 0 and (text := self._personal_evaluation.explain_global_model()):
-            self.emit(Notice(run=self.run, round=0, kind="evaluation", text=text))
+        if round == 0 and (text := self._personal_evaluation.explain_incomplete_model()):
+            self.emit(Notice(run=self.run_id, round=0, kind="evaluation", text=text))
         # The clients' state changes in the next round too, so the nodes evaluate now.
         personal_start, last_rounds = perf_counter(), self.progress.totals.last_seen
-        from_nodes = self._personal_evaluation.collect(self.strategy.models(self.progress.server), round)
+        from_nodes = self._personal_evaluation.collect_scores(self.strategy.list_models(self.progress.server), round)
         personal_seconds = perf_counter() - personal_start
 
-        def run_evaluation() -> Evaluation:
+        def run_evaluation() -> EvaluationResult:
             start, vectors = perf_counter(), {}
             metrics = evaluate_models(evaluator, population, models, run)
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, last_rounds, from_nodes)
                 metrics, vectors = metrics | statistics, scores.to_vectors()
             return (
-                metrics | privacy.epsilon_spent(scenario, population, round),
+                metrics | privacy.compute_epsilon_metrics(scenario, population, round),
                 personal_seconds + perf_counter() - start,
                 vectors,
             )
 
-        if self.overlap is not None and run is None:
-            self._evaluations.append((round, self.overlap.submit(run_evaluation)))
+        if self.evaluation_executor is not None and run is None:
+            self._evaluations.append((round, self.evaluation_executor.submit(run_evaluation)))
             return
         self.report_evaluations(wait=True)  # The background thread uses the same evaluator.
-        future: Future[Evaluation] = Future()
+        future: Future[EvaluationResult] = Future()
         future.set_result(run_evaluation())
         self._evaluations.append((round, future))
         self.report_evaluations(wait=True)

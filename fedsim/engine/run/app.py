@@ -16,29 +16,29 @@ from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import Process, World
+from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_project
 from fedsim.engine.run.description import summarize_timing
-from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, create
+from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, SUMMARY_FILE, RunFolder, create_run_folder
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.recorder import Recorder
-from fedsim.metrics.registry import columns
+from fedsim.metrics.registry import list_csv_columns
 from fedsim.metrics.rounds_csv import RoundsCsv
-from fedsim.metrics.spool import SPOOL
+from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import ScheduleHash
-from fedsim.scenario import Scenario, from_dict, slug
+from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.files import atomic_write
 from fedsim.system.versions import read_versions
 
-METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
+APP_METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
 """Maps the names that apps use for the global model's metrics to fedsim's names."""
-ROUNDS_NAMES = ("num-server-rounds", "num_server_rounds", "num-rounds", "rounds")
-COLUMNS = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_loss", "test_loss", "test_accuracy")
+NUM_ROUNDS_KEYS = ("num-server-rounds", "num_server_rounds", "num-rounds", "rounds")
+CSV_COLUMNS = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_loss", "test_loss", "test_accuracy")
 
 
-def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario, Process]:
+def parse_participation(participation: str, num_nodes: int, seed: int) -> tuple[Scenario, ParticipationProcess]:
     """Parse a participation setting such as `{kind: bernoulli, probabilities: 0.5}` for a Flower app.
 
     Returns
@@ -57,7 +57,7 @@ def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario,
         "model": {"name": "point", "init": [0.0]},
     }
     scenario = from_dict(base, [f"participation={participation}"], folder=".")
-    return scenario, scenario.participation.process(World(seed, num_nodes, folder="."))
+    return scenario, scenario.participation.process(EnvironmentInfo(seed, num_nodes, folder="."))
 
 
 @dataclass
@@ -84,12 +84,12 @@ class _AppRecorder:
 
     def _write_row(self, observed: ObservedRound) -> None:
         self.rounds = observed.round
-        self.schedule.update(observed.present)
-        clients = np.array(sorted(observed.answered), np.int64)
+        self.schedule.update(observed.available)
+        clients = np.array(sorted(observed.replied), np.int64)
         values = {
             "cohort_size": float(len(clients)),
             "empty_round": float(not len(clients)),
-            "num_invited": float(len(observed.asked)),
+            "num_invited": float(len(observed.invited)),
             "num_crashed": float(len(observed.failed)),
         }
         client = observed.metrics.get("client", {})
@@ -99,8 +99,8 @@ class _AppRecorder:
         now = time.perf_counter()
         self.seconds.append(now - self.round_start)
         self.round_start = now
-        metrics = evaluation_metrics(observed)
-        self.csv.add(observed.round, values | {name: metrics[name] for name in COLUMNS if name in metrics})
+        metrics = collect_evaluation_metrics(observed)
+        self.csv.add(observed.round, values | {name: metrics[name] for name in CSV_COLUMNS if name in metrics})
         self.recorder.emit(
             RoundDone(run=self.run, round=observed.round, values=values, vectors={"participants": clients})
         )
@@ -110,17 +110,19 @@ class _AppRecorder:
         self._record_evaluation(observed)
 
     def _record_evaluation(self, observed: ObservedRound) -> None:
-        metrics = evaluation_metrics(observed)
+        metrics = collect_evaluation_metrics(observed)
         if metrics:
             self.final = {"round": observed.round, **metrics}
             self.recorder.emit(Evaluated(run=self.run, round=observed.round, values=metrics))
 
 
-def evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
+def collect_evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
     """Return the evaluation metrics of a Flower app's round. `accuracy` and `loss` also get the prefix `test_`."""
     reported = observed.metrics
     metrics = {
-        METRIC_NAMES[name]: number for name, number in reported.get("server", {}).items() if name in METRIC_NAMES
+        APP_METRIC_NAMES[name]: number
+        for name, number in reported.get("server", {}).items()
+        if name in APP_METRIC_NAMES
     }
     return metrics | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
 
@@ -142,7 +144,7 @@ def record_app(
     ------
     ScenarioError : `participation` is invalid, the app cannot be loaded, or the output folder is in use.
     """
-    scenario, process = process_of(participation, num_nodes, seed)
+    scenario, process = parse_participation(participation, num_nodes, seed)
     settings = {
         "flower_app": str(app.folder),
         "run_config": dict(app.config),
@@ -153,14 +155,14 @@ def record_app(
     try:
         sources = {
             name: sha256(path.read_bytes()).hexdigest()
-            for name, path in read_project(app.folder).read_sources().items()
+            for name, path in read_project(app.folder).list_source_files().items()
         }
     except ValueError as error:
         raise ScenarioError(str(error)) from error
     # The hash covers the sources' content and the parsed participation, so paths and whitespace do not change it.
     identity = {**settings, "flower_app": sources, "participation": repr(scenario.participation)}
     hash = sha256(json.dumps(identity, sort_keys=True, default=str).encode()).hexdigest()
-    folder = create(out, f"{slug(app.folder.name)}-{hash[:8]}", overwrite=overwrite)
+    folder = create_run_folder(out, f"{slugify(app.folder.name)}-{hash[:8]}", overwrite=overwrite)
     try:
         return folder.path, _run_and_record(
             app, num_nodes, process, folder, hash, settings, hosts=hosts, address=address
@@ -172,7 +174,7 @@ def record_app(
 def _run_and_record(
     app: FlowerApp,
     num_nodes: int,
-    process: Process,
+    process: ParticipationProcess,
     folder: RunFolder,
     hash: str,
     settings: Mapping[str, Any],
@@ -184,10 +186,10 @@ def _run_and_record(
     text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(
         settings, indent=1, default=str
     )
-    atomic_write(folder.path / SCENARIO, f"{text}\n".encode())
-    candidates = (app.config.get(name) for name in ROUNDS_NAMES)
+    atomic_write(folder.path / SCENARIO_FILE, f"{text}\n".encode())
+    candidates = (app.config.get(name) for name in NUM_ROUNDS_KEYS)
     expected = next((count for count in candidates if isinstance(count, int) and count > 0), 1)
-    recorder = Recorder([DatabaseSink(store, folder.path / SPOOL)])
+    recorder = Recorder([DatabaseSink(store, folder.path / SPOOL_FILE)])
     identity: dict[str, Any] = {
         "run": run,
         "name": app.folder.name,
@@ -208,12 +210,17 @@ def _run_and_record(
     )
     status, seconds = "failed", 0.0
     error: BaseException | None = None
-    with RoundsCsv(folder.path / ROUNDS, columns(COLUMNS)) as csv:
+    with RoundsCsv(folder.path / ROUNDS_FILE, list_csv_columns(CSV_COLUMNS)) as csv:
         app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
         app_participation = AppParticipation(process, app_recorder.record_round)
         try:
             seconds = run_app(
-                app, num_nodes, hosts=hosts, address=address, seed=int(settings["seed"]), world=app_participation
+                app,
+                num_nodes,
+                hosts=hosts,
+                address=address,
+                seed=int(settings["seed"]),
+                participation=app_participation,
             )
             status = "completed"
         except KeyboardInterrupt as stop:
@@ -241,7 +248,7 @@ def _run_and_record(
         "store": store,
     }
     recorder.flush()
-    recorder.emit(RunEnded(run=run, status=status, summary=write_summary(folder.path / SUMMARY, summary)))
+    recorder.emit(RunEnded(run=run, status=status, summary=write_summary(folder.path / SUMMARY_FILE, summary)))
     recorder.close()
     if error is not None:
         raise error

@@ -10,39 +10,41 @@ from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.assembly import in_main_thread
 from fedsim.models.huggingface import HuggingFace
-from fedsim.scenario import Auto, Processes, Ray, Serial
-from fedsim.scenario.sections import as_serial
+from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
+from fedsim.scenario.sections import to_serial_engine
 from fedsim.system.portable import count_usable_cores
 
-START_S = 3.0
+HOST_STARTUP_S = 3.0
 """The approximate time to start the worker processes, in seconds."""
-ROUND_S = 0.001
+ROUND_OVERHEAD_S = 0.001
 """The approximate time to send one round's messages to and from the worker processes, in seconds."""
-STEP_S = 15e-6
+BATCHED_STEP_OVERHEAD_S = 15e-6
 """The approximate overhead in seconds of one client's local step, when clients train in one batched operation."""
-ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
+UNBATCHED_STEP_OVERHEAD_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
 """The overhead in seconds of one local step, for the kernels that train one client at a time."""
-APP_S = 0.05
+CLIENT_APP_OVERHEAD_S = 0.05
 """The minimum seconds that a Flower ClientApp takes per client and round, because it loads its own data."""
-FLOPS = 5e9
+CORE_FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
 PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
 """The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large."""
 
 
-def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
+def choose_engine(
+    experiment: Experiment, asked: AutoEngine
+) -> tuple[SerialEngine | MultiprocessEngine | RayEngine, str]:
     """Choose where the clients train for `engine.kind: auto`. Return the engine and a line that explains the choice."""
     nodes = experiment.num_nodes
-    if asked.on_ray is not None:
-        ray = replace(asked.on_ray, nodes=nodes)
+    if asked.equivalent_ray_engine is not None:
+        ray = replace(asked.equivalent_ray_engine, nodes=nodes)
         if asked.address is None:
             return ray, "ray on this machine, because engine.gpus_per_host is set"
         return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
     unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", count_usable_cores())
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
-    serial = replace(as_serial(asked), nodes=nodes)
-    processes = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
+    serial = replace(to_serial_engine(asked), nodes=nodes)
+    processes = MultiprocessEngine(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
     if experiment.scenario.client.timeout_s is not None and not in_main_thread():
         return (
             processes,
@@ -54,8 +56,8 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
     if on_gpu:
         return processes, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
     training_s = estimate_training_seconds(experiment)
-    startup_s = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else START_S
-    saved_s = training_s * (1 - 1 / hosts) - startup_s - ROUND_S * experiment.scenario.rounds
+    startup_s = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else HOST_STARTUP_S
+    saved_s = training_s * (1 - 1 / hosts) - startup_s - ROUND_OVERHEAD_S * experiment.scenario.rounds
     estimate = (
         f"about {training_s:.0f} s of training on one core" if training_s >= 1 else "less than a second of training"
     )
@@ -69,15 +71,15 @@ def estimate_training_seconds(experiment: Experiment) -> float:
     scenario, data = experiment.scenario, experiment.data
     probabilities = experiment.process.probabilities
     share = np.full(data.num_clients, 0.5) if probabilities is None else probabilities  # If p_i is unknown, assume 0.5.
-    if scenario.buffered is not None:
-        share = np.full(data.num_clients, (scenario.buffered.buffer or 1) / data.num_clients)
-    examples = experiment.trainer.predict_cost(np.arange(data.num_clients)).astype(float)
-    steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
-    speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else FLOPS
+    if scenario.buffered_server is not None:
+        share = np.full(data.num_clients, (scenario.buffered_server.buffer or 1) / data.num_clients)
+    examples = experiment.trainer.predict_client_costs(np.arange(data.num_clients)).astype(float)
+    steps = np.maximum(1.0, examples / max(1, scenario.client.examples_per_step))
+    speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else CORE_FLOPS
     seconds_per_client = (
-        steps * ALONE_S.get(experiment.trainer.plan.kernel, STEP_S)
+        steps * UNBATCHED_STEP_OVERHEAD_S.get(experiment.trainer.kernel_choice.kernel, BATCHED_STEP_OVERHEAD_S)
         # One forward pass, and a backward pass that costs about twice as much.
         + examples * 3 * experiment.trainer.example_flops / speed
     )
-    app_overhead_s = 0.0 if scenario.client.app is None else APP_S
+    app_overhead_s = 0.0 if scenario.client.app is None else CLIENT_APP_OVERHEAD_S
     return float(scenario.rounds * (share * (seconds_per_client + app_overhead_s)).sum())

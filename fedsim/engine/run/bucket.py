@@ -25,22 +25,22 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import TREE, HashedInput, place_of, resolve_local_path
+from fedsim.core.config.inputs import FOLDER_SUFFIX, HashedInput, resolve_local_path, resolve_path
 from fedsim.engine.checkpoint.local import hash_file, list_checkpoints
-from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, FolderNote
+from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, RunMetadata
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.scenario import dump, holder, load
+from fedsim.scenario import dump, find_parent_container, load
 from fedsim.system.files import atomic_folder, atomic_write, check_path, reporting_disk_errors
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
-ARCHIVE, INDEX, INPUTS = "run.zip", "inputs.json", "inputs"
-RUN_FILES = (SCENARIO, NOTE, ROUNDS, SCALARS)
+ARCHIVE_FILE, INPUT_INDEX_FILE, INPUTS_FOLDER = "run.zip", "inputs.json", "inputs"
+RUN_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS)
 
 
 def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInput]) -> None:
     """Upload a run's scenario, metadata and metrics to a remote checkpoint, with any input files not yet uploaded."""
-    inputs_url = checkpoint.parent.parent / INPUTS
+    inputs_url = checkpoint.parent.parent / INPUTS_FOLDER
     inputs = [input_file for input_file in inputs if input_file.is_copied]
     stored = set(inputs_url.list_names("file")) if inputs else set()
     for input_file in inputs:
@@ -49,19 +49,19 @@ def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[H
             input_file.sha256 not in stored
             and _hash_if_readable(resolve_local_path(input_file.path)) == input_file.sha256
         ):
-            inputs_url.put(Path(resolve_local_path(input_file.path)), input_file.sha256)
+            inputs_url.upload_file(Path(resolve_local_path(input_file.path)), input_file.sha256)
             stored.add(input_file.sha256)
-    index = {"home": str(place_of("~")), "files": {input_file.path: input_file.sha256 for input_file in inputs}}
+    index = {"home": str(resolve_path("~")), "files": {input_file.path: input_file.sha256 for input_file in inputs}}
     with TemporaryDirectory(prefix="fedsim-") as name, reporting_disk_errors(Path(name)):
-        with ZipFile(Path(name, ARCHIVE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
-            archive.writestr(INDEX, json.dumps(index))
+        with ZipFile(Path(name, ARCHIVE_FILE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
+            archive.writestr(INPUT_INDEX_FILE, json.dumps(index))
             for file in RUN_FILES:
                 if (folder / file).is_file():
                     archive.write(folder / file, file)
-        checkpoint.put(Path(name, ARCHIVE), ARCHIVE)
+        checkpoint.upload_file(Path(name, ARCHIVE_FILE), ARCHIVE_FILE)
 
 
-def run_folder_of(source: str, out: str | os.PathLike[str] | None = None) -> Path:
+def resolve_run_folder(source: str, out: str | os.PathLike[str] | None = None) -> Path:
     """Return the local folder of the run to resume. If `source` is the URL of its checkpoints, download it first."""
     if is_url(source):
         return download_run(source, out)
@@ -85,16 +85,16 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     NoCheckpointError : the URL holds no checkpoint from which a run folder can be rebuilt.
     DiskError : the store cannot be reached, or the folder cannot be written.
     """
-    run = _find_run(CheckpointURL(url.rstrip("/")).check())
+    run = _find_run(CheckpointURL(url.rstrip("/")).check_protocol())
     checkpoint, files = _read_newest_archive(run)
-    folder = check_path(place_of(out or Path("runs", run.name)), "--out").absolute()
+    folder = check_path(resolve_path(out or Path("runs", run.name)), "--out").absolute()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        with suppress(*NOTE_ERRORS):
+        with suppress(*METADATA_ERRORS):
             saved_round = int(checkpoint.name.removeprefix("round-"))
-            if FolderNote.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS) >= saved_round:
+            if RunMetadata.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS_FILE) >= saved_round:
                 return folder
         raise ScenarioError(f"--out {folder}: holds other files or an older state of the run; choose an empty folder")
-    index, metadata = json.loads(files.pop(INDEX)), json.loads(files[NOTE])
+    index, metadata = json.loads(files.pop(INPUT_INDEX_FILE)), json.loads(files[METADATA_FILE])
     # Relative output paths, such as `metrics.store`, now start in the current working folder.
     metadata |= {"began": [os.getcwd(), str(folder)], "folder": str(folder)}
     overrides: list[tuple[str, Any]] = []
@@ -102,16 +102,18 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
         metadata["scenario"]["checkpoint"]["path"] = run.parent.url
         overrides.append(("checkpoint.path", run.parent.url))
     with atomic_folder(folder) as staging:
-        for name, content in (files | {NOTE: json.dumps(metadata, indent=1).encode()}).items():
+        for name, content in (files | {METADATA_FILE: json.dumps(metadata, indent=1).encode()}).items():
             (staging / name).write_bytes(content)
         if any(_hash_if_readable(path) != digest for path, digest in index["files"].items()):
-            _download_inputs(run.parent / INPUTS, index["files"], staging / INPUTS)
-            _map_path_under_root(staging / INPUTS, metadata["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
-            overrides += _build_input_overrides(metadata, index["home"], folder / INPUTS)
+            _download_inputs(run.parent / INPUTS_FOLDER, index["files"], staging / INPUTS_FOLDER)
+            _map_path_under_root(staging / INPUTS_FOLDER, metadata["scenario"]["folder"]).mkdir(
+                parents=True, exist_ok=True
+            )
+            overrides += _build_input_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
     try:
         if overrides:
             with accepting_stored_input():
-                atomic_write(folder / SCENARIO, dump(load(folder / SCENARIO, overrides)).encode())
+                atomic_write(folder / SCENARIO_FILE, dump(load(folder / SCENARIO_FILE, overrides)).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -124,7 +126,7 @@ def _find_run(location: CheckpointURL) -> CheckpointURL:
         return location
     if location.name.startswith("round-"):
         return location.parent
-    runs = [location / name for name in names if name != INPUTS and list_checkpoints(location / name)]
+    runs = [location / name for name in names if name != INPUTS_FOLDER and list_checkpoints(location / name)]
     if not runs:
         raise NoCheckpointError(
             f"{location}: contains no checkpoint; pass the location that the run's checkpoint.path names"
@@ -140,15 +142,17 @@ def _read_newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, b
     """Return the newest remote checkpoint that has an intact run.zip, and the files in that archive by name."""
     for checkpoint in reversed(list_checkpoints(run)):
         assert isinstance(checkpoint, CheckpointURL)
-        if not checkpoint.has_file(ARCHIVE):
+        if not checkpoint.has_file(ARCHIVE_FILE):
             continue
         with TemporaryDirectory(prefix="fedsim-") as name, suppress(BadZipFile, zlib.error, EOFError, KeyError):
-            checkpoint.get(ARCHIVE, Path(name, ARCHIVE))
-            with ZipFile(Path(name, ARCHIVE)) as archive:
-                names = [file for file in (INDEX, *RUN_FILES) if file != SCALARS or file in archive.namelist()]
+            checkpoint.download_file(ARCHIVE_FILE, Path(name, ARCHIVE_FILE))
+            with ZipFile(Path(name, ARCHIVE_FILE)) as archive:
+                names = [
+                    file for file in (INPUT_INDEX_FILE, *RUN_FILES) if file != SCALARS or file in archive.namelist()
+                ]
                 return checkpoint, {file: archive.read(file) for file in names}
     raise NoCheckpointError(
-        f"{run}: no complete checkpoint has an intact {ARCHIVE} (fedsim 0.2 and earlier did not write one); "
+        f"{run}: no complete checkpoint has an intact {ARCHIVE_FILE} (fedsim 0.2 and earlier did not write one); "
         "resume from the run's folder instead"
     )
 
@@ -161,7 +165,7 @@ def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: 
         if _hash_if_readable(path) == digest:
             shutil.copyfile(path, copy)
         elif inputs_url.has_file(digest):
-            inputs_url.get(digest, copy)
+            inputs_url.download_file(digest, copy)
         if _hash_if_readable(copy) != digest:
             raise NoCheckpointError(f"{inputs_url / digest}: is missing or damaged; put the input file {path} back")
 
@@ -175,12 +179,12 @@ def _build_input_overrides(metadata: Mapping[str, Any], home: str, root: Path) -
     folder_inputs = {
         tuple(input_file["key"]): input_file["path"]
         for input_file in metadata["inputs"]
-        if input_file["role"].endswith(TREE)
+        if input_file["role"].endswith(FOLDER_SUFFIX)
     }
     yield from ((".".join(key), path) for key, path in folder_inputs.items())
     for key in {tuple(input_file["key"]) for input_file in metadata["inputs"]} - folder_inputs.keys():
         with suppress(KeyError, IndexError):
-            section, name = holder(metadata["scenario"], key)
+            section, name = find_parent_container(metadata["scenario"], key)
             path = section[name]
             if isinstance(path, str) and path.startswith(("/", "~/")):
                 yield ".".join(key), str(_map_path_under_root(root, home + path[1:] if path[0] == "~" else path))

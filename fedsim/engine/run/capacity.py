@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.clients.formats import row_bytes
+from fedsim.clients.formats import count_row_bytes
 from fedsim.core import CapacityError, PeerRule
 from fedsim.engine.experiment import Experiment
-from fedsim.scenario import Auto, Ray
-from fedsim.system.portable import free_ram
+from fedsim.scenario import AutoEngine, RayEngine
+from fedsim.system.portable import read_free_ram
 
 if TYPE_CHECKING:
-    from fedsim.backends.ray.hosts import Machine
+    from fedsim.backends.ray.hosts import ClusterMachine
 
-HEADROOM = 0.9
+MAX_USED_FRACTION = 0.9
 """The largest fraction of the free RAM or disk space that the clients' state may take."""
 CLUSTER_RAM = "cluster ram"
 """The storage location of client state that is in the RAM of a cluster's machines, not in this machine's RAM."""
 
 
 @dataclass(frozen=True)
-class MemoryNeed:
+class ClientStateEstimate:
     """An estimate of the RAM or disk space that the clients' state, such as their stored updates, will need.
 
     Attributes
@@ -40,22 +40,22 @@ class MemoryNeed:
     clients_per_node : the expected number of clients with state on each node.
     """
 
-    clients: int
-    each: int
+    num_clients: int
+    bytes_per_client: int
     tier: str
-    free: int | None
-    what: str = "client memories"
-    by_node: tuple[float, ...] = ()
+    free_bytes: int | None
+    label: str = "client memories"
+    clients_per_node: tuple[float, ...] = ()
 
     @property
-    def total(self) -> int:
+    def total_bytes(self) -> int:
         """The size of the state of all clients together, in bytes."""
-        return self.clients * self.each
+        return self.num_clients * self.bytes_per_client
 
     def __str__(self) -> str:
-        free = "" if self.free is None else f", {format_bytes(self.free)} free"
-        size = f"{format_bytes(self.total)} on {self.tier}"
-        return f"{self.what}: {size} ({self.clients:,} clients x {self.each:,} bytes){free}"
+        free = "" if self.free_bytes is None else f", {format_bytes(self.free_bytes)} free"
+        size = f"{format_bytes(self.total_bytes)} on {self.tier}"
+        return f"{self.label}: {size} ({self.num_clients:,} clients x {self.bytes_per_client:,} bytes){free}"
 
 
 def format_bytes(count: float) -> str:
@@ -69,54 +69,56 @@ def format_bytes(count: float) -> str:
     return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:,.1f} MB"
 
 
-def estimate_client_state(experiment: Experiment, folder: Path) -> MemoryNeed | None:
+def estimate_client_state(experiment: Experiment, folder: Path) -> ClientStateEstimate | None:
     """Estimate the space for the state of the clients that will take part in a run. Return None if they keep none."""
     scenario, count = experiment.scenario, experiment.population.num_clients
     ever_seen = np.ones(count)
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
-        label, tier, bytes_per_client = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
-    elif experiment.memories or experiment.state_size:
+        label, tier, bytes_per_client = "client models", "ram", 3 * 4 * experiment.trainer.layout.total_size
+    elif experiment.stored_vector_names or experiment.personal_state_size:
         label, tier = "client memories", scenario.memory.tier
-        bytes_per_client = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
-        bytes_per_client += row_bytes(experiment.state_size, "float32")
+        bytes_per_client = count_row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(
+            experiment.stored_vector_names
+        )
+        bytes_per_client += count_row_bytes(experiment.personal_state_size, "float32")
         offline = scenario.personal is not None and scenario.personal.trains_offline
-        offline = offline or any(hooks.trains_offline for hooks in experiment.halves)
+        offline = offline or any(hooks.trains_offline for hooks in experiment.client_hooks)
         if experiment.population.probabilities is not None and not offline:
             ever_seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
-        elif (server := scenario.buffered) is not None and server.is_simulated:
+        elif (server := scenario.buffered_server) is not None and server.is_simulated:
             ever_seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
     else:
         return None
-    engine = scenario.engine.on_ray if isinstance(scenario.engine, Auto) else scenario.engine
+    engine = scenario.engine.equivalent_ray_engine if isinstance(scenario.engine, AutoEngine) else scenario.engine
     free: int | None
     if tier == "disk":
         free = shutil.disk_usage(folder).free
-    elif isinstance(engine, Ray) and engine.address != "local":
+    elif isinstance(engine, RayEngine) and engine.address != "local":
         tier, free = CLUSTER_RAM, None
     else:
-        free = free_ram()
+        free = read_free_ram()
     by_node = np.bincount(np.arange(count) % experiment.num_nodes, ever_seen, experiment.num_nodes)
-    return MemoryNeed(
+    return ClientStateEstimate(
         min(count, int(np.ceil(ever_seen.sum()))), bytes_per_client, tier, free, label, tuple(by_node.tolist())
     )
 
 
-def estimate_footprint(experiment: Experiment, estimate: MemoryNeed | None) -> dict[int, int]:
+def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateEstimate | None) -> dict[int, int]:
     """Estimate the bytes of RAM that a single-process run needs for its data and for its other objects.
 
     The result is keyed by the `id` of the object that holds the memory, so that data shared by runs counts once.
     """
     trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
     # A new stored update exists for a moment beside the one that it replaces.
-    memories = 2 * estimate.total if estimate is not None and estimate.tier == "ram" else 0
+    memories = 2 * estimate.total_bytes if estimate is not None and estimate.tier == "ram" else 0
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
-    vectors = 3 * nodes + 8 + min(trainer.group, -(-data.num_clients // nodes))
-    run_bytes = memories + 8 * trainer.segments.whole.total * vectors
+    vectors = 3 * nodes + 8 + min(trainer.clients_per_call, -(-data.num_clients // nodes))
+    run_bytes = memories + 8 * trainer.segments.full_layout.total_size * vectors
     return {id(experiment): run_bytes, id(data): getattr(data, "nbytes", 0)}  # Custom data may lack `nbytes`.
 
 
-def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
+def check_local_capacity(experiment: Experiment, folder: Path) -> ClientStateEstimate | None:
     """Check that the clients' state fits in this machine's RAM or on its disk, and return the estimated size.
 
     Raises
@@ -124,12 +126,18 @@ def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     CapacityError : it does not fit. The message has the sizes and the settings that reduce them.
     """
     estimate = estimate_client_state(experiment, folder)
-    if estimate is not None and estimate.free is not None and estimate.total > HEADROOM * estimate.free:
+    if (
+        estimate is not None
+        and estimate.free_bytes is not None
+        and estimate.total_bytes > MAX_USED_FRACTION * estimate.free_bytes
+    ):
         raise CapacityError(f"{estimate}: does not fit; use {_suggest_remedies(experiment, estimate)} or fewer clients")
     return estimate
 
 
-def check_machines(experiment: Experiment, estimate: MemoryNeed, machines: Iterable[Machine]) -> None:
+def check_cluster_capacity(
+    experiment: Experiment, estimate: ClientStateEstimate, machines: Iterable[ClusterMachine]
+) -> None:
     """Check that each machine of a cluster has enough RAM for the state of the clients that train on it.
 
     Raises
@@ -137,15 +145,15 @@ def check_machines(experiment: Experiment, estimate: MemoryNeed, machines: Itera
     CapacityError : a machine's share does not fit. The message names the machine.
     """
     for machine in machines:
-        clients = math.ceil(sum(estimate.by_node[node] for node in machine.nodes))
-        share = replace(estimate, clients=clients, tier=f"machine {machine.address}", free=machine.free_ram)
-        if share.total > HEADROOM * machine.free_ram:
+        clients = math.ceil(sum(estimate.clients_per_node[node] for node in machine.nodes))
+        share = replace(estimate, num_clients=clients, tier=f"machine {machine.address}", free_bytes=machine.free_ram)
+        if share.total_bytes > MAX_USED_FRACTION * machine.free_ram:
             remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, estimate)}"
             raise CapacityError(f"{share}: does not fit; use {remedies} or fewer clients")
 
 
-def _suggest_remedies(experiment: Experiment, estimate: MemoryNeed) -> str:
-    if not experiment.memories:
-        on_disk = "`memory: {tier: disk}`, " if experiment.state_size and estimate.tier != "disk" else ""
+def _suggest_remedies(experiment: Experiment, estimate: ClientStateEstimate) -> str:
+    if not experiment.stored_vector_names:
+        on_disk = "`memory: {tier: disk}`, " if experiment.personal_state_size and estimate.tier != "disk" else ""
         return f"{on_disk}a smaller model"
     return ("" if estimate.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

@@ -21,10 +21,10 @@ from fedsim.clients.training import Trainer
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import group_by_node
-from fedsim.engine.run.folder import CLIENTS, PARAMS
+from fedsim.engine.run.folder import CLIENT_MODELS_FILE, PARAMS_FILE
 from fedsim.system.files import atomic_write
 
-CLIENT = "client id"
+CLIENT_ID_FIELD = "client id"
 """The name of the field in clients.npy that holds the client's id. Its space keeps it apart from tensor names."""
 CHUNK_BYTES = 16 << 20
 """The maximum total size of the client models that a node builds in one call."""
@@ -47,7 +47,7 @@ def write_client_models(
     Without such tensors, nothing is written. `models` are the server's models, each with the ids of its
     clients; None stands for all clients.
     """
-    names = trainer.personal_names
+    names = trainer.personal_tensor_names
     if not names:
         return
     stateful = grid.call_nodes("find_personalized_clients", dict.fromkeys(range(grid.num_nodes), (round,)))
@@ -60,12 +60,12 @@ def write_client_models(
             np.setdiff1d(cluster_clients, with_state)[:1],
         )
         groups += [(params, stateful_clients, stateful_clients), (params, example, np.full(len(example), -1 - number))]
-    layout = trainer.segments.whole
+    layout = trainer.segments.full_layout
     all_names = layout.names + layout.buffers.names
     ends = dict(zip(all_names, accumulate(layout.sizes + layout.buffers.sizes), strict=True))
     sizes = dict(zip(all_names, layout.sizes + layout.buffers.sizes, strict=True))
     ranges = np.array([(ends[name] - sizes[name], ends[name]) for name in names], np.int64)
-    chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total))
+    chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total_size))
 
     def fetch(params: Parameters, clients: Ids) -> Parameters:
         positions = dict(group_by_node(clients, grid.num_nodes))
@@ -79,7 +79,7 @@ def write_client_models(
         for params, clients, ids in groups:
             for first in range(0, len(clients), chunk):
                 tensors = trainer.decode_tensors(fetch(params, clients[first : first + chunk]), names)
-                yield _to_records({CLIENT: ids[first : first + chunk], **tensors})
+                yield _to_records({CLIENT_ID_FIELD: ids[first : first + chunk], **tensors})
 
     def write(file: BinaryIO) -> None:
         for number, records in enumerate(list_chunks()):  # np.save would need all records in memory.
@@ -89,12 +89,12 @@ def write_client_models(
                 np.lib.format.write_array_header_2_0(file, header)
             file.write(records.tobytes())
 
-    atomic_write(folder / CLIENTS, write)
+    atomic_write(folder / CLIENT_MODELS_FILE, write)
 
 
 def _to_records(columns: dict[str, npt.NDArray[Any]]) -> Records:
     dtype = [(name, column.dtype, column.shape[1:]) for name, column in columns.items()]
-    records: Records = np.empty(len(columns[CLIENT]), dtype)
+    records: Records = np.empty(len(columns[CLIENT_ID_FIELD]), dtype)
     for name, column in columns.items():
         records[name] = column
     return records
@@ -113,17 +113,17 @@ def read_client_model(
     """
     if not 0 <= index(client) < num_clients:
         raise ScenarioError(f"client: must be between 0 and {num_clients - 1}, got {client}")
-    for name in (PARAMS, CLIENTS) if personalized else (PARAMS,):
+    for name in (PARAMS_FILE, CLIENT_MODELS_FILE) if personalized else (PARAMS_FILE,):
         if not (folder / name).is_file():
             raise ScenarioError(f"{folder / name}: is missing; finish the run with `fedsim resume {folder}`")
-    with np.load(folder / PARAMS, allow_pickle=False) as saved:
+    with np.load(folder / PARAMS_FILE, allow_pickle=False) as saved:
         clustered = "cluster" in saved and any(name.startswith("cluster.0.") for name in saved)
         number = int(saved["cluster"][client]) if clustered else 0
         prefix = f"cluster.{number}." if clustered else ""
         model = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
     if not personalized:
         return model
-    records = np.load(folder / CLIENTS, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
-    ids = np.array(records[CLIENT])
+    records = np.load(folder / CLIENT_MODELS_FILE, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
+    ids = np.array(records[CLIENT_ID_FIELD])
     row = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
-    return model | {name: np.array(records[name][row]) for name in records.dtype.names if name != CLIENT}
+    return model | {name: np.array(records[name][row]) for name in records.dtype.names if name != CLIENT_ID_FIELD}

@@ -14,7 +14,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.scenario import Scenario, why_nobody
+from fedsim.scenario import Scenario, explain_missing_participants
 from fedsim.scenario.messages import escape_control_characters
 from fedsim.system.versions import read_versions
 
@@ -27,7 +27,7 @@ def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
     return read_versions() | {name: metadata.version(name) for name in libraries}
 
 
-def scenario_header(experiment: Experiment, hash: str) -> str:
+def format_scenario_header(experiment: Experiment, hash: str) -> str:
     """Return the comment lines at the top of the run's scenario.yaml: its hash, software versions and input files."""
     lines = [f"# scenario_hash: {hash}"]
     lines += [f"# {name}: {version}" for name, version in find_versions(experiment.scenario).items()]
@@ -38,7 +38,7 @@ def scenario_header(experiment: Experiment, hash: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str) -> RunStarted:
+def build_start_event(experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str) -> RunStarted:
     """Build the event that announces the start of a run to the database and other listeners. `text` is its YAML."""
     scenario = experiment.scenario
     return RunStarted(
@@ -58,7 +58,7 @@ def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store
 
 def describe_machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
     """Return the software versions, processor settings and training device, which can all affect a run's results."""
-    settings = {name: str(value) for name, value in numerics.pin_numerics().items()}
+    settings = {name: str(value) for name, value in numerics.set_reproducible_numerics().items()}
     return {**find_versions(scenario), **settings, "device": device}
 
 
@@ -95,7 +95,7 @@ def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str |
                 absent[name] += float(row.get(name) or 0)
     if not rounds:
         return None
-    cause = why_nobody(scenario, num_clients)
+    cause = explain_missing_participants(scenario, num_clients)
     counts = [f"{count:,.0f} invited clients {_ABSENCES[name]}" for name, count in absent.items() if count]
     reason = cause[1] if cause is not None else " and ".join(counts) or "no client was available"
     return f"no client took part in any of {rounds:,} rounds; {reason}"

@@ -14,10 +14,10 @@ from queue import Empty, Queue
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from fedsim.backends.flower.client_app import NodeApp, StoredHost
+from fedsim.backends.flower.client_app import CachedHostFactory, NodeApp
 from fedsim.backends.flower.grid import FlowerGrid
-from fedsim.backends.host import HostPlan
-from fedsim.backends.ray.session import START_S, open_ray_session, pausing_garbage_collection
+from fedsim.backends.host import HostSettings
+from fedsim.backends.ray.session import START_TIMEOUT_S, open_ray_session, pausing_garbage_collection
 from fedsim.core import ClientData, ClusterLostError
 from fedsim.engine.experiment import Experiment
 from fedsim.system.portable import count_usable_cores
@@ -28,35 +28,42 @@ from fedsim.system.signals import get_stop_signals
 class FlowerSimulation:
     """A running Flower simulation: the `Grid` that reaches its nodes, its thread, and any error that ended it."""
 
-    link: Grid
+    grid: Grid
     thread: threading.Thread
-    failure: list[BaseException]
+    errors: list[BaseException]
 
-    def check(self) -> None:
+    def check_alive(self) -> None:
         """Raise ClusterLostError if the Flower simulation has ended unexpectedly."""
         if not self.thread.is_alive():
-            raise ClusterLostError(f"Flower's simulation ended: {_describe_failure(self.failure)}")
+            raise ClusterLostError(f"Flower's simulation ended: {_describe_failure(self.errors)}")
 
 
 @contextmanager
-def open_flower(
+def open_flower_grid(
     experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
 ) -> Iterator[FlowerGrid]:
     """Yield a back end that trains clients through the Flower `Grid` `link`, or in a new Flower simulation if None."""
-    num_nodes, stateful = experiment.num_nodes, experiment.keeps
+    num_nodes, stateful = experiment.num_nodes, experiment.has_client_state
     training = experiment.trainer.describe()
     if link is not None:
         yield FlowerGrid(link, num_nodes, stateful=stateful, notice=notice, training=training, inputs=experiment.inputs)
         return
-    with running_simulation(experiment.host_plan(), experiment.data, num_nodes, folder / "ray.log", notice) as running:
+    with running_simulation(
+        experiment.build_host_plan(), experiment.data, num_nodes, folder / "ray.log", notice
+    ) as running:
         yield FlowerGrid(
-            running.link, num_nodes, stateful=stateful, check=running.check, notice=notice, training=training
+            running.grid,
+            num_nodes,
+            stateful=stateful,
+            check_alive=running.check_alive,
+            notice=notice,
+            training=training,
         )
 
 
 @contextmanager
 def running_simulation(
-    plan: HostPlan, data: ClientData, num_nodes: int, log: Path, notice: Callable[..., None] | None
+    plan: HostSettings, data: ClientData, num_nodes: int, log: Path, notice: Callable[..., None] | None
 ) -> Iterator[FlowerSimulation]:
     """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
 
@@ -84,7 +91,7 @@ def running_simulation(
             grid_queue.put(grid)
             done.wait()  # The simulation ends when its ServerApp returns.
 
-        client = NodeApp(StoredHost(ray.put(plan), ray.put(data), num_nodes))
+        client = NodeApp(CachedHostFactory(ray.put(plan), ray.put(data), num_nodes))
 
         def simulate() -> None:
             try:
@@ -103,7 +110,7 @@ def running_simulation(
 
 
 def _wait_for_grid(grid_queue: Queue[Grid], thread: threading.Thread, errors: list[BaseException]) -> Grid:
-    for _ in range(round(START_S / 0.1)):
+    for _ in range(round(START_TIMEOUT_S / 0.1)):
         try:
             return grid_queue.get(timeout=0.1)
         except Empty:

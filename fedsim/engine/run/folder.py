@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import HashedInput, describe_input_changes, place_of, rehash_inputs
+from fedsim.core.config.inputs import HashedInput, describe_input_changes, rehash_inputs, resolve_path
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
@@ -27,43 +27,43 @@ from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.spool import SPOOL
-from fedsim.scenario import Scenario, from_dict, holder, load, override, read_inputs, to_mapping
-from fedsim.scenario.corrected import corrected_results
-from fedsim.scenario.identity import known_hashes
+from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
+from fedsim.scenario.corrected import describe_numerical_fixes
+from fedsim.scenario.identity import list_compatible_hashes
 from fedsim.scenario.raw import Overrides
-from fedsim.system.files import atomic_write, check_path, remove_temporaries, reporting_disk_errors
-from fedsim.system.portable import lock
+from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
+from fedsim.system.portable import lock_file
 
-SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
-LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
-CLIENTS = "clients.npy"
+SCENARIO_FILE, ROUNDS_FILE, PARAMS_FILE, SUMMARY_FILE = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
+LOCK_FILE, METADATA_FILE, CODE_FOLDER, ERROR_LOG = ".lock", outputs.RUN_INFO_FILE, "code", "error.log"
+CLIENT_MODELS_FILE = "clients.npy"
 """The file with the clients' personal tensors. The module `client_models` describes its format."""
-PREPROCESSING = "preprocessing.json"
+PREPROCESSING_FILE = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
-ADAPTER, MERGED = "adapter", "merged"
+ADAPTER_FOLDER, MERGED_MODEL_FOLDER = "adapter", "merged"
 """The subfolders with a fine-tuned model, in the formats of peft and of transformers."""
-KEPT = ".earlier"
+BACKUP_FOLDER = ".earlier"
 """The subfolder that holds a backup of a run's results while `fedsim resume` overwrites them."""
 PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
 """The scenario keys that say where a run trains. They may be edited before resuming, as machines may be gone."""
-OWN = (
-    SCENARIO,
-    ROUNDS,
+RUN_OUTPUT_NAMES = (
+    SCENARIO_FILE,
+    ROUNDS_FILE,
     SCALARS,
-    PARAMS,
-    CLIENTS,
-    PREPROCESSING,
-    ADAPTER,
-    MERGED,
-    SUMMARY,
-    LOCK,
-    NOTE,
-    CODE,
+    PARAMS_FILE,
+    CLIENT_MODELS_FILE,
+    PREPROCESSING_FILE,
+    ADAPTER_FOLDER,
+    MERGED_MODEL_FOLDER,
+    SUMMARY_FILE,
+    LOCK_FILE,
+    METADATA_FILE,
+    CODE_FOLDER,
     ERROR_LOG,
-    KEPT,
+    BACKUP_FOLDER,
     "ray.log",
-    SPOOL,
+    SPOOL_FILE,
     "spool-service.jsonl",
     "spool-service.refused",
     "checkpoints",
@@ -79,7 +79,7 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock_file = os.fspath(path / LOCK)  # Computed once, because `holds_lock` is called in every round.
+        self._lock_file = os.fspath(path / LOCK_FILE)  # Computed once, because `holds_lock` is called in every round.
         self._lock = _acquire_lock(path)
         while not self.holds_lock():  # The previous owner removed the file between our open and our lock.
             os.close(self._lock)
@@ -89,16 +89,16 @@ class RunFolder:
 
     def clear(self) -> None:
         """Remove the files that a run writes, except the lock. The user's other files stay."""
-        for name in OWN:
-            if name != LOCK:
+        for name in RUN_OUTPUT_NAMES:
+            if name != LOCK_FILE:
                 _remove(self.path / name)
-        remove_temporaries(self.path)
+        remove_temporary_files(self.path)
 
     def release(self) -> None:
         """Unlock the run folder, so that another process can write to it."""
         if self.holds_lock():
             # Remove the file before closing it. Afterward, it may already belong to the next owner.
-            (self.path / LOCK).unlink(missing_ok=True)
+            (self.path / LOCK_FILE).unlink(missing_ok=True)
         os.close(self._lock)
 
     def holds_lock(self) -> bool:
@@ -110,7 +110,7 @@ class RunFolder:
         opened = os.fstat(self._lock)
         return (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino)
 
-    def check_held(self) -> None:
+    def check_lock_held(self) -> None:
         """Raise an error if this process may no longer write to the folder.
 
         Raises
@@ -122,7 +122,9 @@ class RunFolder:
             return
         if not self.path.is_dir():
             raise DiskError(f"{self.path}: the run's folder was removed during the run")
-        raise LockedError(f"{self.path / LOCK}: the lock file was removed or replaced, so the run stops writing here")
+        raise LockedError(
+            f"{self.path / LOCK_FILE}: the lock file was removed or replaced, so the run stops writing here"
+        )
 
     def get_path(self, name: str) -> Path:
         """Return the path of the file `name` in the run folder."""
@@ -131,16 +133,16 @@ class RunFolder:
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
         """Write the final model to params.npz. Each array keeps its name and shape, including scalars."""
         ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
-        atomic_write(self.get_path(PARAMS), lambda file: save_arrays(file, ordered))
+        atomic_write(self.get_path(PARAMS_FILE), lambda file: save_arrays(file, ordered))
 
 
 def _acquire_lock(path: Path) -> int:
     """Lock a folder's lock file, and return its file descriptor."""
     with reporting_disk_errors(path):
         # No O_TRUNC: until we hold the lock, the file contains the id of the process that does.
-        file = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
+        file = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     try:
-        lock(file)
+        lock_file(file)
     except OSError:
         holder = os.pread(file, 32, 0).decode(errors="replace").strip() or "another process"
         os.close(file)
@@ -159,18 +161,18 @@ def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
 def _is_locked(path: Path) -> bool:
     try:
         with path.open("r+b") as file:
-            lock(file.fileno())
+            lock_file(file.fileno())
     except OSError as error:  # Other errors mean that the file is gone, or the run will report them.
         return isinstance(error, BlockingIOError)
     return False
 
 
-def params_sha256(params: Parameters) -> str:
+def hash_params(params: Parameters) -> str:
     """Return the SHA-256 hash of a model's parameters, taken as little-endian float32."""
     return hashlib.sha256(np.ascontiguousarray(params, dtype="<f4").tobytes()).hexdigest()
 
 
-def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> RunFolder:
+def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool = False) -> RunFolder:
     """Create and lock the folder of a new run.
 
     Without `out`, the folder is `runs/<default>`, with a suffix -2, -3, ... if that exists. A given folder must be
@@ -188,13 +190,13 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
                     number += 1
                 else:
                     return RunFolder(path)
-    path = check_path(place_of(out), "--out")
+    path = check_path(resolve_path(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     is_used = path.is_dir() and any(path.iterdir())
     if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
-    if is_used and not (path / SCENARIO).exists():
+    if is_used and not (path / SCENARIO_FILE).exists():
         raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
@@ -203,11 +205,11 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
     return folder
 
 
-def reopen(path: str | Path) -> RunFolder:
+def reopen_run_folder(path: str | Path) -> RunFolder:
     """Lock the folder of an existing run and return it. Raise ScenarioError if the folder holds no run."""
-    folder = check_path(place_of(path), "the run's folder")
-    if not (folder / SCENARIO).is_file():
-        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
+    folder = check_path(resolve_path(path), "the run's folder")
+    if not (folder / SCENARIO_FILE).is_file():
+        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
     return RunFolder(folder)
 
 
@@ -226,18 +228,18 @@ class PreviousRun:
     `planned_rounds` is its number of rounds before the user added any.
     """
 
-    run: str
+    run_id: str
     scenario: Scenario
-    hash: str
-    planned: int
+    scenario_hash: str
+    planned_rounds: int
     inputs: tuple[HashedInput, ...] = ()
-    unhashed: tuple[str, ...] = ()
+    unhashed_inputs: tuple[str, ...] = ()
     """The input files whose content is unknown, because release 0.1 did not hash them."""
-    corrected: tuple[str, ...] = ()
+    bug_fix_warnings: tuple[str, ...] = ()
     """Descriptions of the numerical bug fixes that were released after the run began and that affect its results."""
-    is_old: bool = False
+    began_in_old_format: bool = False
     """Whether the run began under an older format of the run folder."""
-    frozen: FrozenWeights | None = None
+    frozen_weights: FrozenWeightsHash | None = None
     """The hash of the model's frozen weights when the run began."""
 
     def with_rounds(self, rounds: int) -> Scenario:
@@ -251,20 +253,20 @@ class PreviousRun:
     def expects_checkpoint(self, folder: Path) -> bool:
         """Return whether the run has completed enough rounds, according to rounds.csv, to have written a checkpoint."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
-        rows = folder / ROUNDS
+        rows = folder / ROUNDS_FILE
         return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
-    def round_to_repeat(self, longer: Scenario) -> int | None:
+    def find_round_to_repeat(self, longer: Scenario) -> int | None:
         """Return the round that must run again when a finished run is extended, or None if there is none.
 
         The final round is always evaluated. If the longer run would not evaluate that round, it is repeated without
         the evaluation, so that the results equal those of a run that was longer from the start.
         """
-        was_last = longer.rounds > self.planned and self.planned % longer.evaluate.every
-        return self.planned if was_last else None
+        was_last = longer.rounds > self.planned_rounds and self.planned_rounds % longer.evaluate.every
+        return self.planned_rounds if was_last else None
 
 
-def input_entry(file: HashedInput) -> dict[str, Any]:
+def build_input_entry(file: HashedInput) -> dict[str, Any]:
     """Return the key, path and hash of one of a run's input files, as they are listed in summary.json."""
     role = {"what": file.role} if file.role else {}
     return {"key": ".".join(file.key), **role, "path": file.path, "sha256": file.sha256}
@@ -276,26 +278,26 @@ def _migrate_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
 
 
 RUN_FORMAT = VersionedFormat("run folder", (_migrate_format_1,))
-NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
 
 @dataclass(frozen=True)
-class FrozenWeights:
+class FrozenWeightsHash:
     """The hash of a custom model's frozen tensors, and the software and processor type that built the model."""
 
     sha256: str
     built_with: str
 
 
-def write_note(
+def write_run_metadata(
     folder: Path,
     run: str,
     scenario: Scenario,
     hash: str,
     inputs: Sequence[HashedInput],
     home: Path | None = None,
-    frozen: FrozenWeights | None = None,
+    frozen: FrozenWeightsHash | None = None,
     kernel: str | None = None,
 ) -> None:
     """Write a run's metadata file (.run.json), which holds its scenario, its location and its input files' hashes.
@@ -304,13 +306,13 @@ def write_note(
     `kernel` names the implementation of local training that the run uses on a CPU.
     """
     first_format = RUN_FORMAT.version
-    with suppress(*NOTE_ERRORS):
-        first_format = FolderNote.read(folder).first_format
+    with suppress(*METADATA_ERRORS):
+        first_format = RunMetadata.read(folder).first_format
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
-        "began": outputs.StartFolders.of(folder, home),
+        "began": outputs.StartFolders.read(folder, home),
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
@@ -318,11 +320,11 @@ def write_note(
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }
-    atomic_write(folder / NOTE, json.dumps(metadata, indent=1).encode())
+    atomic_write(folder / METADATA_FILE, json.dumps(metadata, indent=1).encode())
 
 
 @dataclass(frozen=True)
-class FolderNote:
+class RunMetadata:
     """The content of a run's metadata file (.run.json), which records what is needed to resume the run.
 
     Attributes
@@ -342,11 +344,11 @@ class FolderNote:
     scenario_hash: str | None
     first_format: int = RUN_FORMAT.version
     folder: str | None = None
-    frozen: FrozenWeights | None = None
+    frozen: FrozenWeightsHash | None = None
     kernel: str | None = None
 
     @classmethod
-    def read(cls, folder: Path) -> FolderNote:
+    def read(cls, folder: Path) -> RunMetadata:
         """Read the metadata file (.run.json) in a run folder.
 
         Raises
@@ -354,12 +356,12 @@ class FolderNote:
         NewerFormatError : a newer fedsim wrote the file.
         One of `METADATA_ERRORS` : the file is missing or damaged.
         """
-        metadata = RUN_FORMAT.upgrade(json.loads((folder / NOTE).read_text(encoding="utf-8")), folder)
+        metadata = RUN_FORMAT.upgrade(json.loads((folder / METADATA_FILE).read_text(encoding="utf-8")), folder)
         inputs, frozen = metadata.get("inputs"), metadata.get("frozen_weights")
         if not isinstance(metadata["scenario"], dict) or not isinstance(metadata["scenario"]["folder"], str):
-            raise TypeError(f"`scenario` in {NOTE} must be a mapping with a `folder`")
+            raise TypeError(f"`scenario` in {METADATA_FILE} must be a mapping with a `folder`")
         if not isinstance(metadata["scenario"]["memory"], dict):
-            raise TypeError(f"`scenario.memory` in {NOTE} must be a mapping")
+            raise TypeError(f"`scenario.memory` in {METADATA_FILE} must be a mapping")
         run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
         return cls(
             str(metadata["run"]),
@@ -368,15 +370,15 @@ class FolderNote:
             metadata.get("scenario_hash"),
             int(metadata["first_format"]),
             None if run_folder is None else str(run_folder),
-            None if frozen is None else FrozenWeights(str(frozen["sha256"]), str(frozen["built_with"])),
+            None if frozen is None else FrozenWeightsHash(str(frozen["sha256"]), str(frozen["built_with"])),
             metadata.get("cpu_kernel"),
         )
 
-    def corrected_results(self, scenario: Scenario) -> list[str]:
+    def describe_later_bug_fixes(self, scenario: Scenario) -> list[str]:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""
-        return corrected_results(scenario, self.first_format)
+        return describe_numerical_fixes(scenario, self.first_format)
 
-    def as_recorded(self, scenario: Scenario) -> Scenario:
+    def apply_original_defaults(self, scenario: Scenario) -> Scenario:
         """Return a scenario with the defaults of the release that began the run.
 
         Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
@@ -392,7 +394,7 @@ class FolderNote:
             text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
 
-    def moved_to(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> Mapping[str, Any]:
+    def update_input_paths(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> Mapping[str, Any]:
         """Return the run's original scenario with the current paths of its input files, which may have been moved."""
         # A deep copy, because nested keys are overwritten.
         moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
@@ -400,7 +402,10 @@ class FolderNote:
             return moved
         now = to_mapping(scenario)
         for key in {file.key for file in self.inputs} & {file.key for file in inputs}:
-            (recorded_section, name), (current_section, _) = holder(moved, key), holder(now, key)
+            (recorded_section, name), (current_section, _) = (
+                find_parent_container(moved, key),
+                find_parent_container(now, key),
+            )
             recorded_section[name] = current_section[name]
         return {**moved, "folder": scenario.folder}
 
@@ -422,11 +427,13 @@ def read_previous_run(folder: Path) -> PreviousRun:
     NewerFormatError : a newer fedsim wrote the folder.
     ScenarioError : there is no run, or something else in its scenario was edited.
     """
-    path = folder / SCENARIO
+    path = folder / SCENARIO_FILE
     try:
-        metadata = FolderNote.read(folder)
-    except NOTE_ERRORS as error:
-        raise ScenarioError(f"{folder}: cannot be resumed, because its {NOTE} is missing or damaged") from error
+        metadata = RunMetadata.read(folder)
+    except METADATA_ERRORS as error:
+        raise ScenarioError(
+            f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
+        ) from error
     try:
         now, inputs = _load_with_inputs(path, metadata)
     except ScenarioError:
@@ -436,21 +443,21 @@ def read_previous_run(folder: Path) -> PreviousRun:
             raise
         now, inputs, metadata = moved
     metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
-    now = metadata.as_recorded(now)
+    now = metadata.apply_original_defaults(now)
     try:
         scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
         with accepting_stored_input():
-            before = from_dict(metadata.moved_to(now, inputs), folder=scenario_folder)
-        before = metadata.as_recorded(before)
+            before = from_dict(metadata.update_input_paths(now, inputs), folder=scenario_folder)
+        before = metadata.apply_original_defaults(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
-        raise ScenarioError(f"{folder}: cannot be resumed, because its {NOTE} is damaged") from error
+        raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
     changed = [line for line in lines if line.partition(":")[0] not in PLACEMENT_KEYS]
     if changed or now.rounds < before.rounds:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
         text = "only more rounds may be added to a run; undo the change, or start a new run with `fedsim run`"
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
-    current, *earlier = known_hashes(now, inputs)
+    current, *earlier = list_compatible_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
     stored = metadata.scenario_hash or earlier[-1]
     return PreviousRun(
@@ -459,34 +466,34 @@ def read_previous_run(folder: Path) -> PreviousRun:
         stored if stored in earlier else current,
         before.rounds,
         inputs,
-        unhashed=tuple(map(str, inputs)) if metadata.inputs is None else (),
-        corrected=tuple(metadata.corrected_results(now)),
-        is_old=metadata.first_format < RUN_FORMAT.version,
-        frozen=metadata.frozen,
+        unhashed_inputs=tuple(map(str, inputs)) if metadata.inputs is None else (),
+        bug_fix_warnings=tuple(metadata.describe_later_bug_fixes(now)),
+        began_in_old_format=metadata.first_format < RUN_FORMAT.version,
+        frozen_weights=metadata.frozen,
     )
 
 
 def _load_with_inputs(
-    path: Path, metadata: FolderNote, overrides: Overrides = ()
+    path: Path, metadata: RunMetadata, overrides: Overrides = ()
 ) -> tuple[Scenario, tuple[HashedInput, ...]]:
     with accepting_stored_input():
         scenario = load(path, overrides)
-    return scenario, read_inputs(scenario, metadata.inputs or ())
+    return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 
-def _load_moved(folder: Path, metadata: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
+def _load_moved(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tuple[HashedInput, ...], RunMetadata] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(metadata.scenario["folder"])
     for candidate in _list_possible_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
         for key in {file.key for file in metadata.inputs or ()}:
             with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
-                section, name = holder(metadata.scenario, key)
+                section, name = find_parent_container(metadata.scenario, key)
                 if os.path.isabs(section[name]):
                     moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
                     overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
         with suppress(ScenarioError):
-            scenario, inputs = _load_with_inputs(folder / SCENARIO, metadata, overrides)
+            scenario, inputs = _load_with_inputs(folder / SCENARIO_FILE, metadata, overrides)
             return scenario, inputs, replace(metadata, scenario={**metadata.scenario, "folder": scenario.folder})
     return None
 
@@ -513,7 +520,7 @@ def reject_changed_overrides(folder: Path, scenario: Scenario, overrides: Overri
         )
 
 
-def _check_inputs(folder: Path, metadata: FolderNote) -> None:
+def _check_inputs(folder: Path, metadata: RunMetadata) -> None:
     """Raise InputsChangedError if an input file has changed, which may be why the scenario no longer loads."""
     try:
         inputs = rehash_inputs(metadata.inputs or ())

@@ -14,18 +14,20 @@ import torch
 
 from fedsim.core.errors import InputsChangedError
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.folder import FrozenWeights
+from fedsim.engine.run.folder import FrozenWeightsHash
 
 
-def frozen_weights(experiment: Experiment) -> FrozenWeights | None:
+def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:
     """Hash a model's frozen (untrained) weights, and note the software that built them. None if there are none."""
     digest = experiment.trainer.frozen_sha256
     processor = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
     built_with = f"torch {torch.__version__}, numpy {np.__version__}, {processor}"
-    return None if digest is None else FrozenWeights(digest, built_with)
+    return None if digest is None else FrozenWeightsHash(digest, built_with)
 
 
-def check_frozen_weights(folder: Path, before: FrozenWeights | None, experiment: Experiment, remedy: str) -> list[str]:
+def check_frozen_weights(
+    folder: Path, before: FrozenWeightsHash | None, experiment: Experiment, remedy: str
+) -> list[str]:
     """Check that a model's frozen weights still have the hash `before` that a run recorded, and return any warnings.
 
     Weights that a module computes may round differently with other software or on another processor. In that case a
@@ -35,7 +37,7 @@ def check_frozen_weights(folder: Path, before: FrozenWeights | None, experiment:
     ------
     InputsChangedError : the weights differ, although the software and the processor type are the same.
     """
-    now = frozen_weights(experiment)
+    now = hash_frozen_weights(experiment)
     if before is None or (now is not None and now.sha256 == before.sha256):
         return []
     text = (

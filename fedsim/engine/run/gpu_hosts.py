@@ -5,41 +5,41 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fedsim.backends.gpus import GpuPlacement, Machine, count_fitting_hosts, place_hosts
-from fedsim.backends.grid import Notice
+from fedsim.backends.gpus import GpuPlacement, MachineResources, count_fitting_hosts, place_hosts
+from fedsim.backends.grid import NoticeCallback
 from fedsim.clients import gpu
 from fedsim.core import CapacityError
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.run.auto_engine import estimate_training_seconds
-from fedsim.scenario import Auto, Flower, Processes, Ray
-from fedsim.scenario.sections import Engine, requested_device
+from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEngine
+from fedsim.scenario.sections import Engine, get_requested_device
 
-WORTH_A_GPU_S = 120.0
+SUGGEST_GPU_ABOVE_S = 120.0
 """fedsim suggests using a GPU when it predicts at least this many seconds of training on one CPU core."""
 
 
 def require_device(engine: Engine) -> None:
     """Raise CapacityError if an engine needs a GPU on this machine and CUDA is not usable here."""
-    on_cluster = isinstance(engine, Auto | Ray) and engine.address not in (None, "local")
-    if requested_device(engine) == "cuda" and not on_cluster:
+    on_cluster = isinstance(engine, AutoEngine | RayEngine) and engine.address not in (None, "local")
+    if get_requested_device(engine) == "cuda" and not on_cluster:
         gpu.require_cuda()
 
 
-def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
+def suggest_gpu(experiment: Experiment, notice: NoticeCallback) -> None:
     """Suggest `--device cuda` if a GPU is visible and a long run does not set a device."""
     scenario, engine = experiment.scenario, experiment.scenario.engine
-    if isinstance(engine, Flower) or engine.device is not None or requested_device(engine) != "cpu":
+    if isinstance(engine, FlowerEngine) or engine.device is not None or get_requested_device(engine) != "cpu":
         return
     # Quadratics are solved in closed form on the CPU.
     if (
-        scenario.model.trained_by != "quadratic"
+        scenario.model.training_kernel_name != "quadratic"
         and gpu.has_gpu()
-        and estimate_training_seconds(experiment) >= WORTH_A_GPU_S
+        and estimate_training_seconds(experiment) >= SUGGEST_GPU_ABOVE_S
     ):
         notice("a GPU is visible, but this run uses the CPU; add `--device cuda` to train on the GPU", kind="device")
 
 
-def place_locally(engine: Processes | Ray, nodes: int) -> GpuPlacement:
+def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int) -> GpuPlacement:
     """Decide how many workers (hosts) to start on this machine's GPUs, and which share of a GPU each one gets.
 
     Raises
@@ -48,12 +48,12 @@ def place_locally(engine: Processes | Ray, nodes: int) -> GpuPlacement:
     """
     machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
-    placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, Ray) else 0.0)
+    placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0)
     _check_hosts_fit(placement, [machine])
     return placement
 
 
-def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None:
+def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallback) -> GpuPlacement | None:
     """Assign the workers (hosts) of a run to the GPUs of a Ray cluster. Return None if `device: auto` finds no GPU.
 
     A cluster gets `engine.capacity_timeout_s` seconds to add a machine with a GPU.
@@ -74,7 +74,12 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None
     if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
         max_hosts, gpus_per_host = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
         count_hosts(
-            "auto", max_hosts, gpus_per_host, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice
+            "auto",
+            max_hosts,
+            gpus_per_host,
+            engine.resources,
+            capacity_timeout_s=engine.capacity_timeout_s,
+            notice=notice,
         )
     machines = _list_live_machines()
     placement = place_hosts(
@@ -91,28 +96,28 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None
     return placement
 
 
-def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: Notice) -> None:
+def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: NoticeCallback) -> None:
     """Warn if some GPUs stay idle because the clients are split into too few nodes (groups) to use them all."""
     if (
-        placement.idle
+        placement.idle_gpus
         and placement.hosts == nodes
-        and (extra_hosts := placement.idle // max(1, int(placement.reserved)))
+        and (extra_hosts := placement.idle_gpus // max(1, int(placement.reserved_gpus)))
     ):
-        idle = "1 GPU stays" if placement.idle == 1 else f"{placement.idle} GPUs stay"
+        idle = "1 GPU stays" if placement.idle_gpus == 1 else f"{placement.idle_gpus} GPUs stay"
         text = f"{idle} idle, because each host needs a node and engine.nodes is {nodes}"
         notice(f"{text}; set `engine.nodes: {nodes + extra_hosts}` to use every GPU", kind="device")
 
 
-def _check_hosts_fit(placement: GpuPlacement, machines: list[Machine]) -> None:
-    if count_fitting_hosts(machines, placement.reserved) < placement.hosts:
+def _check_hosts_fit(placement: GpuPlacement, machines: list[MachineResources]) -> None:
+    if count_fitting_hosts(machines, placement.reserved_gpus) < placement.hosts:
         gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
-            f"engine.gpus_per_host: {placement.hosts} x {placement.reserved:g} GPUs do not fit on the {gpus:g} of this "
+            f"engine.gpus_per_host: {placement.hosts} x {placement.reserved_gpus:g} GPUs do not fit on the {gpus:g} of this "
             "machine; leave out engine.hosts and engine.gpus_per_host, and fedsim starts as many hosts as fit"
         )
 
 
-def _list_live_machines() -> list[Machine]:
+def _list_live_machines() -> list[MachineResources]:
     import ray
 
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes

@@ -11,10 +11,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.folder import ADAPTER, MERGED
+from fedsim.engine.run.folder import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.pretrained.export import fits_in_adapter, write_adapter, write_merged
+from fedsim.models.pretrained.export import can_export_as_adapter, write_adapter, write_merged_model
 from fedsim.system.files import atomic_folder
 
 
@@ -39,17 +39,19 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     have_buffers_changed = any(
         not np.array_equal(initial[name], arrays[name]) for name in layout.buffers.names if name in initial
     )
-    for name in (ADAPTER, MERGED):  # A resumed run replaces its earlier result.
+    for name in (ADAPTER_FOLDER, MERGED_MODEL_FOLDER):  # A resumed run replaces its earlier result.
         shutil.rmtree(folder / name, ignore_errors=True)
     if (
         lora is not None
-        and not lora.moves_base
+        and not lora.updates_base_weights
         and not have_buffers_changed
-        and fits_in_adapter(config, trainer.module)
+        and can_export_as_adapter(config, trainer.module)
     ):
-        with atomic_folder(folder / ADAPTER) as staging:
+        with atomic_folder(folder / ADAPTER_FOLDER) as staging:
             write_adapter(config, trainer.module, arrays, staging)
         return
     labels = getattr(experiment.data, "values", None)
-    with atomic_folder(folder / MERGED) as staging:
-        write_merged(config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], staging)
+    with atomic_folder(folder / MERGED_MODEL_FOLDER) as staging:
+        write_merged_model(
+            config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], staging
+        )

@@ -10,19 +10,30 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.grid import NodeGrid, Notice, ignore_notice
+from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_notice
 from fedsim.clients import gpu, numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.round.rounds import AnyRounds
+from fedsim.engine.round.rounds import AnyRoundLoop
 from fedsim.engine.run.auto_engine import choose_engine
-from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, estimate_footprint
-from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
-from fedsim.participation.environment import Environment
+from fedsim.engine.run.capacity import (
+    CLUSTER_RAM,
+    check_cluster_capacity,
+    check_local_capacity,
+    estimate_memory_footprint,
+)
+from fedsim.engine.run.gpu_hosts import (
+    place_hosts_on_local_gpus,
+    place_hosts_on_ray_gpus,
+    report_idle_gpus,
+    require_device,
+    suggest_gpu,
+)
+from fedsim.participation.environment import ParticipationSimulator
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
-from fedsim.scenario.sections import DEFAULT_HOSTS, requested_device
-from fedsim.server.coordinator import Coordinator
+from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEngine, SerialEngine
+from fedsim.scenario.sections import DEFAULT_HOSTS, get_requested_device
+from fedsim.server.coordinator import ServerStrategy
 from fedsim.server.strategy import RuleStrategy
 from fedsim.system.portable import count_usable_cores
 
@@ -56,9 +67,9 @@ def open_grid(
     """
     require_device(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_notice)
-    state_estimate = check_memory(experiment, folder)
+    state_estimate = check_local_capacity(experiment, folder)
     engine, reason = experiment.scenario.engine, ""
-    if isinstance(engine, Auto):
+    if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
         log.info("engine: %s", reason)
     with _open_engine(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
@@ -66,40 +77,40 @@ def open_grid(
             from fedsim.backends.ray.grid import RayGrid
 
             assert isinstance(grid, RayGrid)
-            check_machines(experiment, state_estimate, grid.hosts.list_machines())
-        grid.chosen, grid.footprint = reason, estimate_footprint(experiment, state_estimate)
+            check_cluster_capacity(experiment, state_estimate, grid.hosts.list_machines())
+        grid.choice_reason, grid.predicted_memory = reason, estimate_memory_footprint(experiment, state_estimate)
         yield grid
 
 
 def _open_engine(
     experiment: Experiment,
-    engine: Serial | Processes | Ray | Flower,
+    engine: SerialEngine | MultiprocessEngine | RayEngine | FlowerEngine,
     folder: Path,
     ray: RaySession | None,
-    notice: Notice,
+    notice: NoticeCallback,
     flower: FlowerGrid | None,
     fork_server: ForkServer | None,
 ) -> AbstractContextManager[NodeGrid]:
     memory_folder = None
-    if (experiment.memories or experiment.state_size) and experiment.scenario.memory.tier == "disk":
+    if (experiment.stored_vector_names or experiment.personal_state_size) and experiment.scenario.memory.tier == "disk":
         memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
-    if isinstance(engine, Serial):
+    if isinstance(engine, SerialEngine):
         return _open_serial(experiment, memory_folder)
-    if isinstance(engine, Processes):
+    if isinstance(engine, MultiprocessEngine):
         return _open_processes(experiment, engine, memory_folder, fork_server, notice)
-    if isinstance(engine, Ray):
+    if isinstance(engine, RayEngine):
         return _open_ray(experiment, engine, memory_folder, folder, ray, notice)
-    from fedsim.engine.run.flower_simulation import open_flower
+    from fedsim.engine.run.flower_simulation import open_flower_grid
 
-    return open_flower(experiment, folder, flower, notice)
+    return open_flower_grid(experiment, folder, flower, notice)
 
 
 @contextmanager
 def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator[NodeGrid]:
     from fedsim.backends.serial import SerialGrid
 
-    plan = experiment.host_plan(memory_folder=memory_folder)
+    plan = experiment.build_host_plan(memory_folder=memory_folder)
     with numerics.restoring_gpu_settings() if plan.device == "cuda" else nullcontext():
         grid = SerialGrid(plan, experiment.data, experiment.num_nodes)
         grid.device = plan.device
@@ -109,33 +120,35 @@ def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator
 @contextmanager
 def _open_processes(
     experiment: Experiment,
-    engine: Processes,
+    engine: MultiprocessEngine,
     memory_folder: Path | None,
     fork_server: ForkServer | None,
-    notice: Notice,
+    notice: NoticeCallback,
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
 
-    plan, nodes = experiment.host_plan(memory_folder=memory_folder), experiment.num_nodes
+    plan, nodes = experiment.build_host_plan(memory_folder=memory_folder), experiment.num_nodes
     requested_hosts = engine.hosts or DEFAULT_HOSTS
     hosts = min(nodes, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
     if plan.device == "cuda":
-        placement, gpus = place_locally(engine, nodes), gpu.list_visible_gpus()
+        placement, gpus = place_hosts_on_local_gpus(engine, nodes), gpu.list_visible_gpus()
         report_idle_gpus(placement, nodes, notice)
         hosts = placement.hosts
-        plan = replace(plan, gpu_share=placement.share, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts)))
+        plan = replace(
+            plan, gpu_share=placement.memory_fraction, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts))
+        )
     with nullcontext(fork_server) if fork_server is not None else ForkServer() as parent:
         grid = ProcessGrid(
             plan,
             experiment.data,
-            experiment.node_costs(),
+            experiment.estimate_node_costs(),
             hosts,
             parent,
-            cost=experiment.trainer.predict_cost if experiment.separable else None,
+            cost=experiment.trainer.predict_client_costs if experiment.can_train_on_any_host else None,
             notice=notice,
-            stateful=experiment.keeps or plan.peers is not None,
-            predict=experiment.cost,
+            stateful=experiment.has_client_state or plan.gossip is not None,
+            predict=experiment.estimate_task_cost,
         )
         grid.device = plan.device
         with closing(grid):
@@ -145,27 +158,29 @@ def _open_processes(
 @contextmanager
 def _open_ray(
     experiment: Experiment,
-    engine: Ray,
+    engine: RayEngine,
     memory_folder: Path | None,
     folder: Path,
     ray: RaySession | None,
-    notice: Notice,
+    notice: NoticeCallback,
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.ray.session import open_ray_session
 
     local = engine.address == "local"
-    on_gpu = (experiment.device if local else requested_device(engine)) != "cpu"
+    on_gpu = (experiment.device if local else get_requested_device(engine)) != "cpu"
     nodes = experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes)
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
     cores = 1 if requested_hosts == "auto" else min(requested_hosts, experiment.num_nodes)
     if on_gpu and local:
-        cores = place_locally(engine, nodes).hosts  # This also rejects hosts that do not fit, before Ray starts.
+        cores = place_hosts_on_local_gpus(
+            engine, nodes
+        ).hosts  # This also rejects hosts that do not fit, before Ray starts.
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
         from fedsim.backends.ray.cluster import count_hosts
         from fedsim.backends.ray.grid import RayGrid
 
-        placement = place_on_ray(engine, nodes, notice) if on_gpu else None
-        plan = experiment.host_plan("cpu" if placement is None else "cuda", memory_folder)
+        placement = place_hosts_on_ray_gpus(engine, nodes, notice) if on_gpu else None
+        plan = experiment.build_host_plan("cpu" if placement is None else "cuda", memory_folder)
         timeout_s = engine.capacity_timeout_s
         if placement is None:
             hosts = count_hosts(
@@ -174,31 +189,33 @@ def _open_ray(
                 0.0,
                 engine.resources,
                 classes=engine.classes,
-                capacity_s=timeout_s,
+                capacity_timeout_s=timeout_s,
                 notice=notice,
             )
         else:
             report_idle_gpus(placement, experiment.num_nodes, notice)
-            hosts, plan = placement.hosts, replace(plan, gpu_share=placement.share)
+            hosts, plan = placement.hosts, replace(plan, gpu_share=placement.memory_fraction)
         grid = RayGrid(
             plan,
             experiment.data,
-            experiment.node_costs(),
+            experiment.estimate_node_costs(),
             hosts,
-            gpus_per_host=0.0 if placement is None else placement.reserved,
+            gpus_per_host=0.0 if placement is None else placement.reserved_gpus,
             resources=engine.resources,
             classes=engine.classes,
             capacity_s=timeout_s,
             notice=notice,
-            stateful=experiment.keeps or plan.peers is not None,
-            predict=experiment.cost,
+            stateful=experiment.has_client_state or plan.gossip is not None,
+            predict=experiment.estimate_task_cost,
         )
         grid.device = plan.device
         with closing(grid):
             yield grid
 
 
-def open_loop(experiment: Experiment, environment: Environment, overlap: Executor | None, **common: Any) -> AnyRounds:
+def create_training_loop(
+    experiment: Experiment, environment: ParticipationSimulator, overlap: Executor | None, **common: Any
+) -> AnyRoundLoop:
     """Create the training loop for the scenario's strategy.
 
     Parameters
@@ -209,22 +226,22 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
     if isinstance(experiment.scenario.strategy, PeerRule):
         from fedsim.engine.gossip.loop import GossipLoop
 
-        peers = experiment.peers(environment)
+        peers = experiment.create_gossip_strategy(environment)
         return GossipLoop(experiment=experiment, environment=environment, strategy=peers, **common)
     from fedsim.engine.round.server_loop import ServerLoop
 
-    strategy = experiment.strategy(environment)
+    strategy = experiment.create_server_strategy(environment)
     return ServerLoop(
         experiment=experiment,
         environment=environment,
         strategy=strategy,
-        prober=experiment.prober(),
-        overlap=overlap,
-        **{**common, "grid": with_round_blocks(experiment, strategy, common["grid"])},
+        prober=experiment.create_prober(),
+        evaluation_executor=overlap,
+        **{**common, "grid": wrap_grid_for_round_blocks(experiment, strategy, common["grid"])},
     )
 
 
-def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> NodeGrid:
+def wrap_grid_for_round_blocks(experiment: Experiment, strategy: ServerStrategy, grid: NodeGrid) -> NodeGrid:
     """Speed up runs in which only one client trains per round, by letting one worker run many rounds per message.
 
     The back end `grid` is returned unchanged for other runs, and if the clients keep state or the strategy is a plugin.
@@ -233,12 +250,14 @@ def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeG
 
     scenario = experiment.scenario
     is_sequential = (
-        scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, PluginConfig)
+        scenario.participation.has_one_client_per_round
+        and not experiment.has_client_state
+        and not isinstance(scenario.strategy, PluginConfig)
     )
     if not is_sequential or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
         return grid
-    from fedsim.server.round_blocks import BlockGrid
+    from fedsim.server.round_blocks import RoundBlockGrid
 
-    block_grid = BlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    block_grid = RoundBlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     block_grid.device = grid.device
     return block_grid

@@ -6,23 +6,23 @@ from pathlib import Path
 
 from fedsim.core import FedsimError
 from fedsim.core.config.inputs import resolve_local_path
-from fedsim.engine.run.folder import CODE, ERROR_LOG, RunFolder
+from fedsim.engine.run.folder import CODE_FOLDER, ERROR_LOG, RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 
-def keep_code(folder: RunFolder, scenario: Scenario) -> None:
+def copy_plugin_sources(folder: RunFolder, scenario: Scenario) -> None:
     """Copy the Python files of the scenario's plugins into the run folder, as a record of the code that ran."""
     folder.get_path(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
     for name, path in collect_plugin_sources(scenario).items():
-        copy = folder.get_path(CODE) / name
+        copy = folder.get_path(CODE_FOLDER) / name
         with reporting_disk_errors(folder.path):
             copy.parent.mkdir(parents=True, exist_ok=True)
             atomic_write(copy, Path(resolve_local_path(path)).read_bytes())
 
 
-def keep_traceback(folder: RunFolder, error: FedsimError, destination: Path | None = None) -> None:
+def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Path | None = None) -> None:
     """Write the traceback of a plugin's error to error.log, and add that path to the error's message.
 
     `destination` is the folder's final location, if the run is on another machine.

@@ -9,12 +9,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedsim.engine.checkpoint.local import FOLDER
-from fedsim.engine.run.checksums import FILES, file_checksums, has_rounds_csv_changed
-from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, FolderNote
+from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER
+from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
+from fedsim.engine.run.folder import (
+    BACKUP_FOLDER,
+    CLIENT_MODELS_FILE,
+    METADATA_FILE,
+    PARAMS_FILE,
+    ROUNDS_FILE,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
+    RunMetadata,
+)
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.summary import altered, read_summary, write_summary
+from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
 from fedsim.store.completeness import find_missing_rounds
 from fedsim.store.database import Store
 from fedsim.system.files import atomic_folder, atomic_write
@@ -22,9 +31,9 @@ from fedsim.system.files import atomic_folder, atomic_write
 log = logging.getLogger(__name__)
 
 
-FINISHED = ("completed", "stopped", "diverged")
+FINISHED_STATUSES = ("completed", "stopped", "diverged")
 """The statuses of a run that has nothing left to resume."""
-REWRITTEN = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, CLIENTS)
+BACKED_UP_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS, PARAMS_FILE, CLIENT_MODELS_FILE)
 
 
 @dataclass(frozen=True)
@@ -35,74 +44,83 @@ class PreviousResult:
     """
 
     summary: Mapping[str, Any]
-    kept: Path
+    backup_folder: Path
 
     @classmethod
     def back_up(cls, folder: Path) -> PreviousResult | None:
         """Back up the results in a run folder and return the backup. Return None if the folder has no results yet."""
-        summary, kept = read_summary(folder), folder / KEPT
+        summary, kept = read_summary(folder), folder / BACKUP_FOLDER
         if not summary:
             return None
-        summary_bytes = (folder / SUMMARY).read_bytes()
-        if not (kept / SUMMARY).is_file() or (kept / SUMMARY).read_bytes() != summary_bytes:
+        summary_bytes = (folder / SUMMARY_FILE).read_bytes()
+        if not (kept / SUMMARY_FILE).is_file() or (kept / SUMMARY_FILE).read_bytes() != summary_bytes:
             remove_backup(folder)
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
             if "folder" not in summary and has_rounds_csv_changed(folder, summary):
                 return None
             with atomic_folder(kept) as staging:
-                for name in (*REWRITTEN, SUMMARY):
+                for name in (*BACKED_UP_FILES, SUMMARY_FILE):
                     if (folder / name).is_file():
                         shutil.copyfile(folder / name, staging / name)
         return cls(summary, kept)
 
     @property
-    def rounds(self) -> int:
+    def completed_rounds(self) -> int:
         """The number of rounds that the run had completed before it was resumed."""
         return int(self.summary.get("rounds", 0))
 
     @property
     def planned_rounds(self) -> int:
         """The number of rounds that the run's scenario asked for before it was resumed."""
-        return int(FolderNote.read(self.kept).scenario["rounds"])
+        return int(RunMetadata.read(self.backup_folder).scenario["rounds"])
 
-    def is_further_than(self, rounds: int, status: str) -> bool:
+    def has_more_progress_than(self, rounds: int, status: str) -> bool:
         """Return whether the backup got further than a run that ended with `status` after `rounds` rounds.
 
         With equal numbers of rounds, a finished run counts as further than an unfinished one.
         """
-        return (rounds, status in FINISHED) < (self.rounds, self.summary.get("status") in FINISHED)
+        return (rounds, status in FINISHED_STATUSES) < (
+            self.completed_rounds,
+            self.summary.get("status") in FINISHED_STATUSES,
+        )
 
     def restore(self, folder: Path) -> dict[str, Any]:
         """Copy the backed-up results into the run folder, and return their summary.
 
         Newer checkpoints stay, and their checksums are added to the summary.
         """
-        for name in REWRITTEN:
-            if (self.kept / name).is_file():
-                atomic_write(folder / name, (self.kept / name).read_bytes())
-        checksums = self.summary.get(FILES)
-        if not isinstance(checksums, Mapping) or altered(folder / SUMMARY):  # A new checksum would hide the alteration.
+        for name in BACKED_UP_FILES:
+            if (self.backup_folder / name).is_file():
+                atomic_write(folder / name, (self.backup_folder / name).read_bytes())
+        checksums = self.summary.get(CHECKSUMS_KEY)
+        if not isinstance(checksums, Mapping) or is_summary_modified(
+            folder / SUMMARY_FILE
+        ):  # A new checksum would hide the alteration.
             return dict(self.summary)
-        checkpoint_prefix = f"{FOLDER}/"
+        checkpoint_prefix = f"{CHECKPOINT_FOLDER}/"
         files = {name: digest for name, digest in checksums.items() if not name.startswith(checkpoint_prefix)}
-        files |= {name: digest for name, digest in file_checksums(folder).items() if name.startswith(checkpoint_prefix)}
-        return write_summary(folder / SUMMARY, {**self.summary, FILES: files})
+        files |= {
+            name: digest
+            for name, digest in compute_file_checksums(folder).items()
+            if name.startswith(checkpoint_prefix)
+        }
+        return write_summary(folder / SUMMARY_FILE, {**self.summary, CHECKSUMS_KEY: files})
 
 
 def remove_backup(folder: Path) -> None:
     """Delete the backup of a run's earlier results, which is made when the run is resumed."""
-    shutil.rmtree(folder / KEPT, ignore_errors=True)
+    shutil.rmtree(folder / BACKUP_FOLDER, ignore_errors=True)
 
 
-def lost_rounds_warning(store: str | Path, count: int) -> str:
+def format_lost_rounds_warning(store: str | Path, count: int) -> str:
     """Return the warning for a database that has lost some rounds of a run."""
     return (
         f"the database {store} had lost {count} rounds (removed, damaged or replaced?); they were restored from "
-        f"{ROUNDS}, without the per-client vectors and the evaluation before round 1"
+        f"{ROUNDS_FILE}, without the per-client vectors and the evaluation before round 1"
     )
 
 
-def resend_rounds(
+def resend_rounds_to_database(
     store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
 ) -> int:
     """Write to the database the rounds of a finished run that it has lost, log a warning, and return their number.
@@ -116,11 +134,11 @@ def resend_rounds(
         with Store(store) as database:
             database.write([started, *missing, ended])
     except Exception as error:  # No database error should fail a finished run.
-        rows = Path(started.folder) / ROUNDS
+        rows = Path(started.folder) / ROUNDS_FILE
         log.warning(
             "the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(missing), rows, error
         )
     else:
         if not rewrite_all:
-            log.warning("%s", lost_rounds_warning(store, len(missing)))
+            log.warning("%s", format_lost_rounds_warning(store, len(missing)))
     return len(missing)

@@ -13,39 +13,39 @@ from typing import TYPE_CHECKING, Any
 from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepting_stored_input
-from fedsim.core.config.inputs import HashedInput, place_of
+from fedsim.core.config.inputs import HashedInput, resolve_path
 from fedsim.engine.checkpoint.local import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.checkpoint.place import check_checkpoint_path
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.rounds import no_hook
+from fedsim.engine.round.rounds import ignore_phase
 from fedsim.engine.run.checksums import has_rounds_csv_changed
 from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
-    LOCK,
-    PARAMS,
-    ROUNDS,
+    LOCK_FILE,
+    PARAMS_FILE,
+    ROUNDS_FILE,
     PreviousRun,
     RunFolder,
-    create,
+    create_run_folder,
     read_previous_run,
     reject_changed_overrides,
-    reopen,
+    reopen_run_folder,
 )
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_device
-from fedsim.engine.run.plugin_files import keep_traceback
-from fedsim.engine.run.previous_result import FINISHED, remove_backup, resend_rounds
+from fedsim.engine.run.plugin_files import save_plugin_traceback
+from fedsim.engine.run.previous_result import FINISHED_STATUSES, remove_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.outputs import resolve_run_store, store_of
+from fedsim.metrics.outputs import locate_summary_store, resolve_run_store
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
-from fedsim.scenario import Scenario, dump, scenario_hash, slug
+from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.raw import Overrides
 from fedsim.store.completeness import read_round_events
-from fedsim.system.files import remove_temporaries
+from fedsim.system.files import remove_temporary_files
 from fedsim.system.signals import StopSignals, get_stop_signals
 from fedsim.system.versions import read_versions
 
@@ -86,7 +86,7 @@ class Run:
     summary: Mapping[str, Any] = field(repr=False)
 
     @classmethod
-    def of(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
+    def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
         """Create a `Run` from a `RunSession` that has ended and from the summary that it wrote."""
         return cls(session.run_id, session.folder.path.absolute(), session.store, summary)
 
@@ -136,7 +136,7 @@ class Run:
         if self.summary["strategy"] == "gossip":
             raise ScenarioError(
                 "strategy: client_params is not available for gossip; "
-                f"read the client's row of the array `nodes` in {self.folder / PARAMS}"
+                f"read the client's row of the array `nodes` in {self.folder / PARAMS_FILE}"
             )
         personalized = "personal_tensors" in self.summary
         return read_client_model(self.folder, client, self.summary["clients"], personalized=personalized)
@@ -157,7 +157,7 @@ class Run:
         return render_run_html(self.id, str(self.folder), self.summary)
 
 
-def execute(
+def execute_run(
     scenario: Scenario,
     *,
     out: str | Path | None = None,
@@ -169,7 +169,7 @@ def execute(
     ray: RaySession | None = None,
     flower: Grid | None = None,
     fork_server: ForkServer | None = None,
-    at: Callable[[str, int], None] = no_hook,
+    on_phase: Callable[[str, int], None] = ignore_phase,
     callbacks: Callbacks | None = None,
 ) -> Run:
     """Run a scenario from round 1 to its end.
@@ -201,12 +201,12 @@ def execute(
             inputs=inputs,
             ray=ray,
             flower=flower,
-            at=at,
+            at=on_phase,
             fork_server=parent,
             callbacks=callbacks,
         ) as session,
     ):
-        return Run.of(session, session.run())
+        return Run.from_session(session, session.run())
 
 
 @contextmanager
@@ -222,10 +222,10 @@ def open_new_run(
 ) -> Iterator[RunSession]:
     """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
     require_device(scenario.engine)
-    experiment = build(scenario, data, inputs)
+    experiment = build_experiment(scenario, data, inputs)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
-    default = f"{slug(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    with _holding_folder(create(out, default, overwrite=overwrite), options.get("bound_for")) as folder:
+    default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
+    with _holding_folder(create_run_folder(out, default, overwrite=overwrite), options.get("bound_for")) as folder:
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
 
@@ -235,7 +235,7 @@ def _holding_folder(folder: RunFolder, destination: Path | None) -> Iterator[Run
     try:
         yield folder
     except FedsimError as error:
-        keep_traceback(folder, error, destination)
+        save_plugin_traceback(folder, error, destination)
         raise
     finally:
         folder.release()
@@ -250,8 +250,8 @@ def resume(
     signals: StopSignals | None = None,
     data: ClientData | None = None,
     ray: RaySession | None = None,
-    at: Callable[[str, int], None] = no_hook,
-    unchanged: Overrides = (),
+    on_phase: Callable[[str, int], None] = ignore_phase,
+    repeated_overrides: Overrides = (),
 ) -> Run:
     """Resume the run in a folder. The result is the same as if the run had never stopped.
 
@@ -270,9 +270,17 @@ def resume(
     NoCheckpointError : the run has checkpoints, but none can be used.
     """
     with open_existing_run(
-        path, rounds=rounds, strict=strict, sinks=sinks, signals=signals, data=data, ray=ray, at=at, unchanged=unchanged
+        path,
+        rounds=rounds,
+        strict=strict,
+        sinks=sinks,
+        signals=signals,
+        data=data,
+        ray=ray,
+        at=on_phase,
+        repeated_overrides=repeated_overrides,
     ) as session:
-        return session if isinstance(session, Run) else Run.of(session, session.run())
+        return session if isinstance(session, Run) else Run.from_session(session, session.run())
 
 
 @contextmanager
@@ -283,7 +291,7 @@ def open_existing_run(
     strict: bool = False,
     signals: StopSignals | None = None,
     data: ClientData | None = None,
-    unchanged: Overrides = (),
+    repeated_overrides: Overrides = (),
     **options: Any,
 ) -> Iterator[RunSession | Run]:
     """Lock a run's folder, and yield a `RunSession` that resumes the run. If the run is finished, yield its `Run`.
@@ -291,59 +299,65 @@ def open_existing_run(
     The parameters and the errors are those of `resume`.
     """
     # Check this first, because locking creates the file.
-    was_killed = os.path.exists(place_of(path) / LOCK)  # If so, the summary may be that of a previous result.
-    with _holding_folder(reopen(path), options.get("bound_for")) as folder:
-        remove_temporaries(folder.path)  # With the lock held, no other process is writing them.
+    was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.
+    with _holding_folder(reopen_run_folder(path), options.get("bound_for")) as folder:
+        remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
-        reject_changed_overrides(folder.path, previous.scenario, unchanged)
+        reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)
         scenario = previous.scenario if rounds is None else previous.with_rounds(rounds)
         summary = read_summary(folder.path)
-        finished = summary.get("status") in FINISHED and summary.get("rounds", 0) >= scenario.rounds
+        finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
-            store = store_of(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
+            store = locate_summary_store(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("bound_for") is None:
-                resend_rounds(store, *_rebuild_events(previous, folder.path, store, summary))
+                resend_rounds_to_database(store, *_rebuild_events(previous, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
-            yield Run(previous.run, folder.path.absolute(), store, summary)
+            yield Run(previous.run_id, folder.path.absolute(), store, summary)
             return
         require_device(scenario.engine)
         with accepting_stored_input(
-            old_release=previous.is_old
+            old_release=previous.began_in_old_format
         ):  # The caller's `data` has today's reading of the files.
-            experiment = build(scenario, None if previous.is_old else data, previous.inputs)
+            experiment = build_experiment(scenario, None if previous.began_in_old_format else data, previous.inputs)
         frozen_warnings = check_frozen_weights(
-            folder.path, previous.frozen, experiment, "start a new run with `fedsim run`"
+            folder.path, previous.frozen_weights, experiment, "start a new run with `fedsim run`"
         )
         session = RunSession(
             experiment,
             folder,
-            previous.run,
+            previous.run_id,
             signals or get_stop_signals(),
-            fresh=False,
-            hash=previous.hash,
+            is_new=False,
+            hash=previous.scenario_hash,
             strict=strict,
             **options,
         )
-        if isinstance(session.checkpoints, Path):
-            remove_temporaries(session.checkpoints)
+        if isinstance(session.checkpoint_location, Path):
+            remove_temporary_files(session.checkpoint_location)
         else:
             check_checkpoint_path(scenario)
         # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
-        first_unusable = previous.round_to_repeat(scenario) if scenario.strategy.resumable else 0
-        recorded_rounds = count_complete_rounds(folder.path / ROUNDS)
+        first_unusable = previous.find_round_to_repeat(scenario) if scenario.strategy.resumable else 0
+        recorded_rounds = count_complete_rounds(folder.path / ROUNDS_FILE)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = recorded_rounds + 1 if first_unusable is None else min(recorded_rounds + 1, first_unusable)
-        session.saved = find_newest_checkpoint(session.checkpoints, previous.run, previous.hash, session.warn, before)
-        if session.saved is None and first_unusable is None and list_checkpoints(session.checkpoints):
+        session.restored_checkpoint = find_newest_checkpoint(
+            session.checkpoint_location, previous.run_id, previous.scenario_hash, session.warn, before
+        )
+        if (
+            session.restored_checkpoint is None
+            and first_unusable is None
+            and list_checkpoints(session.checkpoint_location)
+        ):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS} holds {recorded_rounds} complete rounds, fewer than any checkpoint needs; "
+                f"{folder.path}: {ROUNDS_FILE} holds {recorded_rounds} complete rounds, fewer than any checkpoint needs; "
                 "restore the file, or start again with `fedsim run --overwrite`"
             )
-        if session.saved is None and first_unusable is None and previous.expects_checkpoint(folder.path):
+        if session.restored_checkpoint is None and first_unusable is None and previous.expects_checkpoint(folder.path):
             raise NoCheckpointError(
                 f"{folder.path}: its checkpoints are gone; start again with `fedsim run --overwrite`"
             )
-        if session.saved is None and recorded_rounds:
+        if session.restored_checkpoint is None and recorded_rounds:
             could_checkpoint = scenario.strategy.resumable and not scenario.checkpoint
             advice = (
                 "; set `checkpoint: {every: N}` to let future runs resume where they stopped"
@@ -352,14 +366,14 @@ def open_existing_run(
             )
             session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{advice}")
         if not was_killed and has_rounds_csv_changed(folder.path, summary):
-            session.warn(f"{ROUNDS} was altered after the run ended; its existing rows are kept as they are")
-        for line in (*previous.corrected, *frozen_warnings):
+            session.warn(f"{ROUNDS_FILE} was altered after the run ended; its existing rows are kept as they are")
+        for line in (*previous.bug_fix_warnings, *frozen_warnings):
             session.warn(line)
-        if previous.unhashed:
+        if previous.unhashed_inputs:
             session.warn(
-                f"{', '.join(previous.unhashed)}: not hashed when the run began, so changes cannot be detected"
+                f"{', '.join(previous.unhashed_inputs)}: not hashed when the run began, so changes cannot be detected"
             )
-        session.check_machine()
+        session.check_same_machine()
         yield session
 
 
@@ -369,17 +383,17 @@ def _rebuild_events(
     """Rebuild the events of a finished run from its folder: its start, its rounds and its end."""
     scenario = previous.scenario
     started = RunStarted(
-        run=previous.run,
+        run=previous.run_id,
         name=scenario.name,
         strategy=scenario.strategy.name,
         seed=scenario.seed,
         num_clients=int(summary.get("clients", 0)),
         rounds=scenario.rounds,
         scenario=dump(scenario),
-        scenario_hash=previous.hash,
+        scenario_hash=previous.scenario_hash,
         versions=summary.get("versions") or read_versions(),
         folder=os.path.abspath(folder),
         store=store,
     )
-    ended = RunEnded(run=previous.run, status=str(summary["status"]), summary=summary)
-    return started, read_round_events(previous.run, folder / ROUNDS), ended
+    ended = RunEnded(run=previous.run_id, status=str(summary["status"]), summary=summary)
+    return started, read_round_events(previous.run_id, folder / ROUNDS_FILE), ended

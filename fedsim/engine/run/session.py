@@ -26,52 +26,57 @@ from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import find_target_warnings
-from fedsim.engine.checkpoint.local import VerifiedCheckpoint, find_newest_checkpoint, write
+from fedsim.engine.checkpoint.local import VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.checkpoint.place import locate_checkpoints
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.rounds import AnyRounds, RunState, no_hook
+from fedsim.engine.round.rounds import AnyRoundLoop, RunState, ignore_phase
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
-from fedsim.engine.run.checksums import FILES, file_checksums
+from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
 from fedsim.engine.run.description import (
+    build_start_event,
     describe_machine,
     explain_empty_run,
     find_versions,
-    scenario_header,
-    start_event,
+    format_scenario_header,
     summarize_timing,
 )
 from fedsim.engine.run.folder import (
-    CLIENTS,
-    PREPROCESSING,
-    ROUNDS,
-    SCENARIO,
-    SUMMARY,
+    CLIENT_MODELS_FILE,
+    PREPROCESSING_FILE,
+    ROUNDS_FILE,
+    SCENARIO_FILE,
+    SUMMARY_FILE,
     RunFolder,
-    input_entry,
-    params_sha256,
-    write_note,
+    build_input_entry,
+    hash_params,
+    write_run_metadata,
 )
-from fedsim.engine.run.frozen_weights import frozen_weights
+from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.model_files import write_model_files
-from fedsim.engine.run.open_backend import open_grid, open_loop
-from fedsim.engine.run.plugin_files import keep_code
-from fedsim.engine.run.previous_result import PreviousResult, lost_rounds_warning, remove_backup, resend_rounds
-from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
+from fedsim.engine.run.open_backend import create_training_loop, open_grid
+from fedsim.engine.run.plugin_files import copy_plugin_sources
+from fedsim.engine.run.previous_result import (
+    PreviousResult,
+    format_lost_rounds_warning,
+    remove_backup,
+    resend_rounds_to_database,
+)
+from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
 from fedsim.metrics.outputs import resolve_run_store
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.registry import find_metric
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.spool import SPOOL
+from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import explain_error, find_plugins, list_unhashable_objects
-from fedsim.scenario.sections import is_deterministic, requested_device
+from fedsim.scenario.sections import get_requested_device, is_deterministic
 from fedsim.store.completeness import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, SpoolOnlySink
 from fedsim.system.files import atomic_write
@@ -86,7 +91,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-HURRY_S = 4.0
+SAVE_AFTER_SIGNAL_S = 4.0
 """The seconds that a worker gets to save its clients' state after Ctrl-C or SIGTERM. SIGKILL may follow after ten."""
 MAX_ROLLBACKS = 5
 """A run fails if it loses workers and returns to a checkpoint this many times without reaching a new round."""
@@ -107,7 +112,7 @@ class RunSession:
     ray, flower, fork_server : an open Ray session, Flower grid or fork server to use instead of starting one.
     on_phase : is called before each phase of a round and each step of a checkpoint, for profiling and for fault tests.
     stop_after_round : ends the training after this round, without changing the scenario.
-    hash : the scenario's hash, if an earlier release computed it differently.
+    scenario_hash : the scenario's hash, if an earlier release computed it differently.
     callbacks : the user's callbacks.
     destination : the folder's final location on another machine. Events stay buffered until it arrives there.
     strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
@@ -121,53 +126,53 @@ class RunSession:
         signals: StopSignals,
         *,
         sinks: Sequence[Sink] = (),
-        saved: VerifiedCheckpoint | None = None,
-        fresh: bool = True,
+        restored_checkpoint: VerifiedCheckpoint | None = None,
+        is_new: bool = True,
         ray: RaySession | None = None,
         flower: Grid | None = None,
         fork_server: ForkServer | None = None,
-        at: Callable[[str, int], None] = no_hook,
-        until: int | None = None,
+        on_phase: Callable[[str, int], None] = ignore_phase,
+        stop_after_round: int | None = None,
         hash: str | None = None,
         callbacks: Callbacks | None = None,
-        bound_for: Path | None = None,
+        destination: Path | None = None,
         strict: bool = False,
     ) -> None:
-        self.began = time.perf_counter()
+        self.start_time = time.perf_counter()
         self.experiment = experiment
         self.scenario = experiment.scenario
-        self.hash = hash or scenario_hash(self.scenario, experiment.inputs)
+        self.scenario_hash = hash or scenario_hash(self.scenario, experiment.inputs)
         self.folder = folder
         self.run_id = run
         self.signals = signals
-        self.saved = saved
-        self.fresh = fresh
+        self.restored_checkpoint = restored_checkpoint
+        self.is_new = is_new
         self.ray = ray
         self.flower = flower
         self.fork_server = fork_server
-        self.at = at
-        self.until = until
+        self.on_phase = on_phase
+        self.stop_after_round = stop_after_round
         self.callbacks = callbacks or Callbacks()
-        self.bound_for = bound_for
+        self.destination = destination
         self.strict = strict
-        self.device: str = requested_device(self.scenario.engine)
+        self.device: str = get_requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
         self.store = resolve_run_store(
-            folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent
+            folder.path, self.scenario.metrics.store, destination and destination.absolute().parent
         )
-        database_sink = (DatabaseSink if bound_for is None else SpoolOnlySink)(self.store, folder.path / SPOOL)
+        database_sink = (DatabaseSink if destination is None else SpoolOnlySink)(self.store, folder.path / SPOOL_FILE)
         self.recorder = Recorder([database_sink, *sinks, *self.scenario.metrics.open(folder.path)])
-        self.loop: AnyRounds | None = None
+        self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
-        self.startup_s, self.peak = 0.0, 0
-        self.empty: str | None = None
-        self.rollbacks = self.notices = 0
-        self.place: dict[str, Any] = {}
-        self.checkpoints = locate_checkpoints(self.scenario, folder.path.absolute(), run)
+        self.startup_s, self.peak_memory_bytes = 0.0, 0
+        self.empty_run_warning: str | None = None
+        self.num_rollbacks = self.num_notices = 0
+        self.engine_description: dict[str, Any] = {}
+        self.checkpoint_location = locate_checkpoints(self.scenario, folder.path.absolute(), run)
         """The location of the run's checkpoints. It is absolute, because hosts may have another working directory."""
-        self.previous: PreviousResult | None = None
+        self.previous_result: PreviousResult | None = None
         self.csv: RoundsCsv | None = None
-        self.started: RunStarted | None = None
+        self.start_event: RunStarted | None = None
 
     @property
     def completed_rounds(self) -> int:
@@ -180,22 +185,35 @@ class RunSession:
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
         """Train like `run`, but yield in each round while waiting for the replies, so that runs can be batched."""
-        self.previous = PreviousResult.back_up(self.folder.path)  # This must happen before any file is overwritten.
+        self.previous_result = PreviousResult.back_up(
+            self.folder.path
+        )  # This must happen before any file is overwritten.
         text = dump(self.scenario)
-        atomic_write(self.folder.path / SCENARIO, (scenario_header(self.experiment, self.hash) + text).encode())
-        inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
-        kernel = self.experiment.trainer.plan.kernel
-        write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen, kernel)
-        keep_code(self.folder, self.scenario)
-        (self.folder.path / CLIENTS).unlink(missing_ok=True)  # It is written again only if the run ends normally.
+        atomic_write(
+            self.folder.path / SCENARIO_FILE,
+            (format_scenario_header(self.experiment, self.scenario_hash) + text).encode(),
+        )
+        inputs, frozen = self.experiment.inputs, hash_frozen_weights(self.experiment)
+        kernel = self.experiment.trainer.kernel_choice.kernel
+        write_run_metadata(
+            self.folder.path, self.run_id, self.scenario, self.scenario_hash, inputs, self.destination, frozen, kernel
+        )
+        copy_plugin_sources(self.folder, self.scenario)
+        (self.folder.path / CLIENT_MODELS_FILE).unlink(
+            missing_ok=True
+        )  # It is written again only if the run ends normally.
         data = self.experiment.data
         if isinstance(data, EncodedTable):
-            atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.describe_preprocessing(), indent=1).encode())
+            atomic_write(
+                self.folder.path / PREPROCESSING_FILE, json.dumps(data.describe_preprocessing(), indent=1).encode()
+            )
         status = "failed"
         error: BaseException | None = None
-        final_folder = self.bound_for or self.folder.path
-        self.started = start_event(self.experiment, self.run_id, self.hash, final_folder, self.store, text)
-        self.recorder.emit(self.started)
+        final_folder = self.destination or self.folder.path
+        self.start_event = build_start_event(
+            self.experiment, self.run_id, self.scenario_hash, final_folder, self.store, text
+        )
+        self.recorder.emit(self.start_event)
         for item in list_unhashable_objects(self.scenario):
             self._emit_notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
@@ -209,7 +227,7 @@ class RunSession:
                     status = yield from self._train(shutdown)
             except Stopped as stop:
                 status, error = "interrupted", stop
-                stop.args = (f"{stop.word} {self._describe_interruption()}",)
+                stop.args = (f"{stop.description} {self._describe_interruption()}",)
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
@@ -232,39 +250,41 @@ class RunSession:
             grid = stack.enter_context(
                 open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.fork_server)
             )
-            requested, self.device = self.device, grid.device_name()
+            requested, self.device = self.device, grid.get_device_name()
             if requested != "cpu":
                 self._compare_with_checkpoint(["device"])
-            reported = appearing(*self.experiment.facts())
-            self.csv = csv = RoundsCsv(self.folder.path / ROUNDS, columns(reported))
+            reported = list_reported_metrics(*self.experiment.list_metric_conditions())
+            self.csv = csv = RoundsCsv(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
             stack.callback(csv.close)
             overlap = None
             if isinstance(grid, HostedGrid):  # The driver is idle while the hosts train, so it can evaluate.
                 overlap = stack.enter_context(ThreadPoolExecutor(1, "fedsim-evaluate"))
-            environment = self.experiment.environment()
-            self.loop = loop = open_loop(
+            environment = self.experiment.create_environment()
+            self.loop = loop = create_training_loop(
                 self.experiment,
                 environment,
                 overlap,
                 grid=grid,
                 run=self.run_id,
-                schedule=environment.hash_so_far(0),
+                schedule=environment.compute_running_hash(0),
                 emit=self.recorder.emit,
                 csv=csv,
                 signals=self.signals,
                 checkpoint=self._save_checkpoint,
-                at=self.at,
+                at=self.on_phase,
                 before_round=self._check_folder,
                 callbacks=self.callbacks,
                 metrics=[metric for metric in map(find_metric, reported) if metric.of is not None],
             )
-            if isinstance(self.checkpoints, CheckpointURL) and isinstance(grid, HostedGrid):
+            if isinstance(self.checkpoint_location, CheckpointURL) and isinstance(grid, HostedGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
-                grid.call_nodes(CHECK_ACCESS, {nodes[0]: (self.checkpoints.parent,) for nodes in grid.nodes_of})
-            self._restore(loop, self.saved, discard_later=not self.fresh)
-            self.place = grid.place()
-            log.info("training: %s", self.place.get("training"))
-            self.startup_s = time.perf_counter() - self.began
+                grid.call_nodes(
+                    CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
+                )
+            self._restore(loop, self.restored_checkpoint, discard_later=not self.is_new)
+            self.engine_description = grid.describe_placement()
+            log.info("training: %s", self.engine_description.get("training"))
+            self.startup_s = time.perf_counter() - self.start_time
             try:
                 yield from self._train_with_rollback(loop)
                 # Shutting down hosts takes a while, and a signal could save nothing more.
@@ -272,23 +292,23 @@ class RunSession:
             except KeyboardInterrupt:
                 if loop.last_round > 0:
                     with self.signals.deferring(), suppress(FedsimError):  # The signal may have stopped the hosts too.
-                        grid.limit_waiting(HURRY_S)
+                        grid.set_wait_timeout(SAVE_AFTER_SIGNAL_S)
                         loop.report_evaluations(wait=True)
                         if self.scenario.strategy.resumable:
                             self._save_checkpoint()
                 raise
             finally:
-                self.peak = peak_rss_bytes()  # Measured while the hosts are still running.
+                self.peak_memory_bytes = peak_rss_bytes()  # Measured while the hosts are still running.
                 if self.results is None:
                     with suppress(FedsimError):  # If a host was lost, its models are unavailable.
                         self.results = loop.collect_results()
-            if loop.empty and loop.last_round:
-                rows, count = self.folder.path / ROUNDS, self.experiment.population.num_clients
-                self.empty = explain_empty_run(rows, self.scenario, count)
-                if self.empty is not None:
-                    self._emit_notice(self.empty, kind="empty", round=loop.last_round)
-            if loop.reason is not None:
-                self._emit_notice(loop.reason, kind=loop.status, round=loop.last_round)
+            if loop.all_rounds_empty and loop.last_round:
+                rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
+                self.empty_run_warning = explain_empty_run(rows, self.scenario, count)
+                if self.empty_run_warning is not None:
+                    self._emit_notice(self.empty_run_warning, kind="empty", round=loop.last_round)
+            if loop.stop_reason is not None:
+                self._emit_notice(loop.stop_reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
     def _needs_final_checkpoint(self, last: int) -> bool:
@@ -296,15 +316,15 @@ class RunSession:
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         return bool(every and last % every and last % self.scenario.evaluate.every == 0)
 
-    def _train_with_rollback(self, loop: AnyRounds) -> Suspendable[None]:
+    def _train_with_rollback(self, loop: AnyRoundLoop) -> Suspendable[None]:
         """Train and fetch the final models. If a worker fails with its clients' state, roll back to a checkpoint."""
         last_failure_round = -1  # The latest round in which a host was lost.
         while True:
             try:
                 if last_failure_round >= 0:  # Inside the `try`, because another host may be lost during the restore.
-                    loop.grid.replace_lost()
-                    self._restore(loop, self.saved, discard_later=True)
-                yield from loop.train(self.scenario.rounds, self.until)
+                    loop.grid.replace_lost_hosts()
+                    self._restore(loop, self.restored_checkpoint, discard_later=True)
+                yield from loop.train(self.scenario.rounds, self.stop_after_round)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save_checkpoint()
                 self.results = loop.collect_results()
@@ -312,43 +332,47 @@ class RunSession:
                 return
             except HostLostError as error:
                 # Reaching a new round resets the count.
-                self.rollbacks = self.rollbacks + 1 if loop.last_round <= last_failure_round else 1
+                self.num_rollbacks = self.num_rollbacks + 1 if loop.last_round <= last_failure_round else 1
                 last_failure_round = max(last_failure_round, loop.last_round)
-                if self.rollbacks > MAX_ROLLBACKS:
+                if self.num_rollbacks > MAX_ROLLBACKS:
                     raise
                 if self.scenario.strategy.resumable:  # This session may have written newer checkpoints.
-                    self.saved = find_newest_checkpoint(self.checkpoints, self.run_id, self.hash, self.warn)
-                checkpoint_round = self.saved.round if self.saved else 0
+                    self.restored_checkpoint = find_newest_checkpoint(
+                        self.checkpoint_location, self.run_id, self.scenario_hash, self.warn
+                    )
+                checkpoint_round = self.restored_checkpoint.round if self.restored_checkpoint else 0
                 self._emit_notice(
                     f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
                 )
 
-    def _write_client_models(self, loop: AnyRounds) -> None:
+    def _write_client_models(self, loop: AnyRoundLoop) -> None:
         """Save the clients' personalized tensors to clients.npy, while the workers that hold them still run."""
         if isinstance(loop, ServerLoop) and self.folder.holds_lock():
-            models, count = loop.strategy.models(loop.progress.server), self.experiment.population.num_clients
+            models, count = loop.strategy.list_models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
-    def _restore(self, loop: AnyRounds, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
+    def _restore(self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
         """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
 
         `discard_later` says that later rounds may already have been run and reported.
         """
         # The initial state is also the template for reading a checkpoint.
-        initial = RunState(loop.initial_progress(), EarlyStopping())
+        initial = RunState(loop.create_initial_progress(), EarlyStopping())
         plugins = [plugin.module for plugin in find_plugins(self.scenario).values()]
         loop.restore(initial if saved is None else saved.load_state(initial, plugins))
-        loop.latest = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
+        loop.latest_results = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
-        loop.schedule = loop.environment.hash_so_far(round)  # A hash cannot be rewound, so recompute it.
+        loop.schedule_hash = loop.environment.compute_running_hash(round)  # A hash cannot be rewound, so recompute it.
         if saved is not None or discard_later:  # The nodes of a new run are already empty.
-            path = saved.place if saved else None
+            path = saved.location if saved else None
             path = path.absolute() if isinstance(path, Path) else path
             loop.grid.call_nodes("restore", dict.fromkeys(range(loop.grid.num_nodes), (path, round)))
         if discard_later:
             loop.cancel_evaluations()
             # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
-            self.recorder.discard_after(self.run_id, max(round, self.previous.rounds if self.previous else 0))
+            self.recorder.discard_after(
+                self.run_id, max(round, self.previous_result.completed_rounds if self.previous_result else 0)
+            )
             loop.csv.truncate(round)
 
     def _save_checkpoint(self) -> None:
@@ -369,32 +393,36 @@ class RunSession:
                 for name, digest in digests.items()
             }
 
-        write(
-            self.checkpoints,
+        write_checkpoint(
+            self.checkpoint_location,
             self.loop.state,
             save_nodes,
-            found=self.loop.latest,
+            latest_results=self.loop.latest_results,
             run=self.run_id,
             round=round,
-            scenario_hash=self.hash,
+            scenario_hash=self.scenario_hash,
             versions=describe_machine(self.device, self.scenario),
             keep=self.scenario.checkpoint.keep if self.scenario.checkpoint else 1,
-            at=lambda step: self.at(step, round),
+            on_step=lambda step: self.on_phase(step, round),
         )
 
     def _check_folder(self, round: int) -> None:
         """Check before each round that this process still holds the folder's lock and that rounds.csv exists."""
         assert self.csv is not None
-        self.folder.check_held()
-        if self.previous is not None and round == self.previous.rounds:
+        self.folder.check_lock_held()
+        if self.previous_result is not None and round == self.previous_result.completed_rounds:
             self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
         if self.csv.restore_if_missing():
-            self._emit_notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
+            self._emit_notice(
+                f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round
+            )
 
     def _emit_notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
         now = round if round is not None else (self.completed_rounds + 1 if self.loop and self.loop.is_restored else 0)
-        self.notices += 1
-        self.recorder.emit(Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.notices))
+        self.num_notices += 1
+        self.recorder.emit(
+            Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.num_notices)
+        )
 
     def _report_changed_inputs(self) -> None:
         """Warn about input files that changed after the run read them."""
@@ -415,7 +443,7 @@ class RunSession:
         """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
         self._emit_notice(text, kind="checkpoint")
 
-    def check_machine(self) -> None:
+    def check_same_machine(self) -> None:
         """Warn if the software or hardware differs from that which wrote the checkpoint being resumed.
 
         GPUs are compared later, once the workers have started.
@@ -424,11 +452,17 @@ class RunSession:
         ------
         ScenarioError : something differs, and the session is `strict`.
         """
-        names = {*(self.saved.manifest.versions if self.saved else ()), *describe_machine(scenario=self.scenario)}
+        names = {
+            *(self.restored_checkpoint.manifest.versions if self.restored_checkpoint else ()),
+            *describe_machine(scenario=self.scenario),
+        }
         self._compare_with_checkpoint(sorted(names if self.device == "cpu" else names - {"device"}))
 
     def _compare_with_checkpoint(self, names: Sequence[str]) -> None:
-        before, now = self.saved.manifest.versions if self.saved else {}, describe_machine(self.device, self.scenario)
+        before, now = (
+            self.restored_checkpoint.manifest.versions if self.restored_checkpoint else {},
+            describe_machine(self.device, self.scenario),
+        )
         for name in names if before else ():
             if before.get(name) != now.get(name):
                 was, value = before.get(name, "unknown"), now.get(name, "unknown")
@@ -440,51 +474,53 @@ class RunSession:
     def _summarize(self, status: str, error: str | None) -> dict[str, Any]:
         """Return the content of summary.json. `error` is the message of the error that ended the run."""
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
-        heuristics = experiment.told()[1].heuristics if loop else ()
+        heuristics = experiment.compute_initial_diagnostics()[1].heuristics if loop else ()
         stop = scenario.stop if loop and status == "stopped" else None
         # In gossip, no model is personalized, because there is no global model for it to differ from.
-        personal_names = experiment.trainer.personal_names if experiment.peer_plan is None else ()
+        personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_plan is None else ()
         gave_up = loop and stop and loop.early_stopping.stops_without_progress(stop, self.completed_rounds)
         return {
             "status": status,
-            "reason": (loop.reason if loop else None) or error,
+            "reason": (loop.stop_reason if loop else None) or error,
             **({"gave_up": True} if gave_up else {}),
             **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
-            **({} if self.empty is None else {"empty": self.empty}),
+            **({} if self.empty_run_warning is None else {"empty": self.empty_run_warning}),
             "run": self.run_id,
             "name": scenario.name,
             "strategy": scenario.strategy.name,
             "seed": scenario.seed,
             "clients": experiment.population.num_clients,
             "rounds": self.completed_rounds,
-            "scenario_hash": self.hash,
+            "scenario_hash": self.scenario_hash,
             **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
-            "inputs": [input_entry(file) for file in experiment.inputs],
+            "inputs": [build_input_entry(file) for file in experiment.inputs],
             **({"unhashed": list(unhashed)} if (unhashed := list_unhashable_objects(scenario)) else {}),
-            "schedule_hash": loop.schedule.hexdigest() if loop else None,
-            "params_sha256": params_sha256(self.results[1]) if self.results else None,
+            "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
+            "params_sha256": hash_params(self.results[1]) if self.results else None,
             **({"personal_tensors": list(personal_names)} if personal_names else {}),
-            "final": loop.latest["final"] if loop else {},
-            **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
-            "probe": loop.latest["probe"] if loop else {},
-            **({"staleness": loop.latest["staleness"]} if loop and loop.latest.get("staleness") else {}),
-            "timing": summarize_timing(loop.seconds if loop else {}, self.startup_s),
-            "peak_rss_bytes": self.peak or peak_rss_bytes(),
-            "engine": {**self.place, "deterministic": is_deterministic(scenario.engine)},
-            "machine": {**numerics.pin_numerics(), "device": self.device},
+            "final": loop.latest_results["final"] if loop else {},
+            **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
+            "probe": loop.latest_results["probe"] if loop else {},
+            **(
+                {"staleness": loop.latest_results["staleness"]} if loop and loop.latest_results.get("staleness") else {}
+            ),
+            "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
+            "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
+            "engine": {**self.engine_description, "deterministic": is_deterministic(scenario.engine)},
+            "machine": {**numerics.set_reproducible_numerics(), "device": self.device},
             "versions": find_versions(scenario),
             "store": self.store,
-            "folder": os.path.abspath(self.bound_for or self.folder.path),
+            "folder": os.path.abspath(self.destination or self.folder.path),
         }
 
     def _describe_interruption(self) -> str:
         """Return how far an interrupted run got, and the command that resumes it."""
         completed = self.completed_rounds
         when = f"after round {completed} of {self.scenario.rounds}" if completed else "before the first round was done"
-        if self.previous is None or not self.previous.is_further_than(completed, "interrupted"):
+        if self.previous_result is None or not self.previous_result.has_more_progress_than(completed, "interrupted"):
             effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
             return f"{when}; fedsim resume {self.folder.path} {effect}"
-        previous = f"{self.previous.summary['status']} after {self.previous.rounds} rounds"
+        previous = f"{self.previous_result.summary['status']} after {self.previous_result.completed_rounds} rounds"
         command = f"fedsim resume {self.folder.path} --rounds {self.scenario.rounds}"
         return f"{when}; the previous result was restored ({previous}); {command} continues the run"
 
@@ -496,25 +532,29 @@ class RunSession:
         path, unconfirmed_rounds = self.folder.path, None
         holds_lock = self.folder.holds_lock()
         restores_backup = (
-            holds_lock and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
+            holds_lock
+            and self.previous_result is not None
+            and self.previous_result.has_more_progress_than(summary["rounds"], status)
         )
-        if restores_backup and self.previous is not None and self.started is not None:
-            before = replace(self.scenario, rounds=self.previous.planned_rounds)
-            self.started = replace(self.started, rounds=before.rounds, scenario=dump(before))
-            summary = self.previous.restore(path)
+        if restores_backup and self.previous_result is not None and self.start_event is not None:
+            before = replace(self.scenario, rounds=self.previous_result.planned_rounds)
+            self.start_event = replace(self.start_event, rounds=before.rounds, scenario=dump(before))
+            summary = self.previous_result.restore(path)
             status = str(summary["status"])
         elif holds_lock:
             summary, unconfirmed_rounds = self._write_results(summary)
         self.recorder.emit(RunEnded(run=self.run_id, status=status, summary=summary))
         self.recorder.close()
         # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
-        if self.started is not None and (path / ROUNDS).is_file() and not (path / SPOOL).exists():
+        if self.start_event is not None and (path / ROUNDS_FILE).is_file() and not (path / SPOOL_FILE).exists():
             unconfirmed_rounds = (
-                read_round_events(self.run_id, path / ROUNDS) if unconfirmed_rounds is None else unconfirmed_rounds
+                read_round_events(self.run_id, path / ROUNDS_FILE) if unconfirmed_rounds is None else unconfirmed_rounds
             )
             if unconfirmed_rounds:
                 ended = RunEnded(run=self.run_id, status=status, summary=summary)
-                resend_rounds(self.store, self.started, unconfirmed_rounds, ended, rewrite_all=restores_backup)
+                resend_rounds_to_database(
+                    self.store, self.start_event, unconfirmed_rounds, ended, rewrite_all=restores_backup
+                )
         if holds_lock:
             remove_backup(path)
         return summary
@@ -530,14 +570,16 @@ class RunSession:
                 self.folder.write_params(self.results[0])
                 write_model_files(self.experiment, self.results[0], path)
             self.recorder.flush()
-            all_rounds = read_round_events(self.run_id, path / ROUNDS)
-            missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.bound_for is None else []
+            all_rounds = read_round_events(self.run_id, path / ROUNDS_FILE)
+            missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []
             resent = missing or []
             if resent:
-                self._emit_notice(lost_rounds_warning(self.store, len(resent)), kind="store")
+                self._emit_notice(format_lost_rounds_warning(self.store, len(resent)), kind="store")
                 for event in resent:
                     self.recorder.emit(event)
-            summary = write_summary(path / SUMMARY, {**summary, "told_again": len(resent), FILES: file_checksums(path)})
+            summary = write_summary(
+                path / SUMMARY_FILE, {**summary, "told_again": len(resent), CHECKSUMS_KEY: compute_file_checksums(path)}
+            )
         except BaseException:  # For example a full disk. The database still learns that the run has ended.
             self.recorder.emit(RunEnded(run=self.run_id, status=str(summary["status"]), summary=summary))
             self.recorder.close()

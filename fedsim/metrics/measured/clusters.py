@@ -5,7 +5,7 @@ Other task metrics are reported per cluster in the same way as accuracy.
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import CLUSTERS, Metric, define_tagged_metric, per_cluster_metrics
+from fedsim.metrics.metric import CLUSTERS, Metric, define_per_cluster_metrics, define_tagged_metric
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
@@ -26,5 +26,5 @@ METRICS = (
         CLUSTERS,
         title="distance of each cluster's model to the optimum",
     ),
-    *per_cluster_metrics(Accuracy()),
+    *define_per_cluster_metrics(Accuracy()),
 )

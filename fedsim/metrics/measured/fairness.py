@@ -5,11 +5,11 @@ Other task metrics get the same statistics.
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric, per_client_metrics
+from fedsim.metrics.metric import Metric, define_per_client_metrics
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
-    *per_client_metrics(Accuracy()),
+    *define_per_client_metrics(Accuracy()),
     Metric(
         "num_never_seen",
         "clients",

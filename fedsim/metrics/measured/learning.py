@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_tagged_metric, task_test_metric
+from fedsim.metrics.metric import Facts, Metric, define_tagged_metric, define_test_metric
 from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
@@ -11,7 +11,7 @@ SERVER: Facts = ("server",)
 METRICS = (
     Metric("train_loss", "1", "mean loss during local training, averaged over the round's participants", "lower"),
     Metric("test_loss", "1", "loss of the global model on the test set; for `quadratic` data, the objective", "lower"),
-    *(task_test_metric(cls()) for cls in task.catalogue().values()),
+    *(define_test_metric(cls()) for cls in task.get_catalog().values()),
     Metric(
         "distance",
         "norm",

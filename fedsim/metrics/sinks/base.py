@@ -27,7 +27,7 @@ class Sink(ABC):
     """Seconds to wait for the sink at the end of a run, if the default of ten seconds is too short."""
 
     @property
-    def called(self) -> str:
+    def display_name(self) -> str:
         """The name of the sink in log messages."""
         return type(self).__name__
 
@@ -58,7 +58,7 @@ class _SinkAdapter(Sink):
                 setattr(self, name, getattr(target, name))
 
     @property
-    def called(self) -> str:
+    def display_name(self) -> str:
         return type(self.target).__name__
 
     def write(self, events: Sequence[Event]) -> None:

@@ -16,15 +16,15 @@ from fedsim.system.terminal import escape_control_characters
 if TYPE_CHECKING:
     from rich.console import Console
 
-KEPT = 1000
+MAX_PENDING_ROUNDS = 1000
 """How many rounds of training metrics are kept. Evaluation runs in parallel and may arrive rounds later."""
-COLUMNS = 80
+TERMINAL_WIDTH = 80
 """The assumed terminal width. The line that identifies the run is shortened to fit."""
-PRIORITY = (
+PROGRESS_PRIORITY = (
     "round", "test_accuracy", "eta", "virtual_s", "client_updates", "test_loss", "train_loss", "rate", "cohort_size",
 )  # fmt: skip
 """The pieces of the progress line, in the order in which they get space on a narrow terminal."""
-CLIENT_NOTICES = 5
+MAX_CLIENT_NOTICES = 5
 """How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
 
 _DETAIL = re.compile(r"(personal|last_seen)_.+_(p[0-9]+|absent\..+)")
@@ -83,7 +83,7 @@ class ConsoleSink(Sink):
 
     def _handle_round(self, event: RoundDone) -> None:
         self._trained[event.round] = self._latest = event.values
-        while len(self._trained) > KEPT:
+        while len(self._trained) > MAX_PENDING_ROUNDS:
             del self._trained[next(iter(self._trained))]
         self._round_times = [*self._round_times[:1], (event.round, event.wall_time)]
         if not self._is_terminal and event.wall_time - self._printed[1] >= 1.0:
@@ -133,7 +133,7 @@ class ConsoleSink(Sink):
         parts = self._build_progress_parts(latest, {**self._latest, **self._evaluated})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         shown: list[str] = []
-        for name in PRIORITY:
+        for name in PROGRESS_PRIORITY:
             if name in parts and sum(len(parts[k]) + 2 for k in (*shown, name)) - 2 <= width:
                 shown.append(name)
         self._erase_progress()
@@ -152,12 +152,12 @@ class ConsoleSink(Sink):
     def _handle_notice(self, event: Notice) -> None:
         if event.client is not None:
             self._client_notices += 1
-            if self._client_notices > CLIENT_NOTICES:
+            if self._client_notices > MAX_CLIENT_NOTICES:
                 return
         subject = f" client {event.client}" if event.client is not None else f" {event.host}" if event.host else ""
         last_line = event.text.strip().splitlines()[-1:] or [""]
         self._print_line(f"round {event.round}:{subject} {event.kind}: {last_line[0]}", "yellow")
-        if self._client_notices == CLIENT_NOTICES and event.client is not None:
+        if self._client_notices == MAX_CLIENT_NOTICES and event.client is not None:
             self._print_line("further notices about clients are saved in the store but not printed", "yellow")
 
     def _handle_end(self, event: RunEnded) -> None:
@@ -221,7 +221,7 @@ def format_result(
         table["store"] = _shorten_path(start.store)
     width = max(map(len, table), default=0)
     if "run" in table:  # other commands accept the id or the name, and the name may be long
-        table["run"] = shorten(table["run"], COLUMNS - len("    ") - width)
+        table["run"] = shorten(table["run"], TERMINAL_WIDTH - len("    ") - width)
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()]
 
 

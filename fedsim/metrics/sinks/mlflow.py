@@ -20,7 +20,7 @@ from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStar
 from fedsim.metrics.outputs import resolve_output_path
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flatten_settings, hide_passwords
-from fedsim.system.portable import lock
+from fedsim.system.portable import lock_file
 
 log = logging.getLogger(__name__)
 
@@ -222,7 +222,7 @@ def _is_empty(file: Path) -> bool:
 def _wait_for_lock(file: int) -> None:
     while True:
         try:
-            lock(file)
+            lock_file(file)
         except BlockingIOError:
             time.sleep(0.05)
         else:

@@ -18,17 +18,17 @@ from fedsim.metrics.sinks.spooled import SpoolingSink, UnwelcomeError
 
 log = logging.getLogger(__name__)
 
-SPOOL = "spool-service.jsonl"
+SERVICE_SPOOL_FILE = "spool-service.jsonl"
 """The name of this sink's spool file in the run folder."""
 
-PATH = "/api/events"
+EVENTS_ROUTE = "/api/events"
 TIMEOUT_S = 4.0
 """The HTTP timeout in seconds. It is shorter than `Recorder.flush` waits, so events are spooled before a checkpoint."""
 BATCH_BYTES, BATCH_EVENTS = 4_000_000, 1_000
 """The limits of one request. A single larger event is sent alone."""
 
 
-NEVER = (400, 413, 422)
+PERMANENT_ERROR_STATUSES = (400, 413, 422)
 """HTTP statuses that a retry cannot change: the event is invalid or too large."""
 
 
@@ -68,7 +68,7 @@ class HttpSink(SpoolingSink):
             try:
                 self._post_batch(batch)
             except HttpStatusError as error:
-                if error.status not in NEVER:
+                if error.status not in PERMANENT_ERROR_STATUSES:
                     raise
                 self._send_singly(batch)
 
@@ -78,7 +78,7 @@ class HttpSink(SpoolingSink):
             try:
                 self._post_batch([text])
             except HttpStatusError as error:
-                if error.status not in NEVER:
+                if error.status not in PERMANENT_ERROR_STATUSES:
                     raise
                 rejected_file = self._spool.path.with_suffix(".refused")
                 log.warning("%s rejected an event (%s); the event is saved in %s", self, error, rejected_file)
@@ -112,7 +112,7 @@ class HttpSink(SpoolingSink):
     def _send_request(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
         if self._connection is None:
             self._connection = _create_connection(self._parts, self._timeout_s)
-        self._connection.request("POST", self._parts.path.rstrip("/") + PATH, body, headers)
+        self._connection.request("POST", self._parts.path.rstrip("/") + EVENTS_ROUTE, body, headers)
         response = self._connection.getresponse()
         return response.status, response.read(2_000).decode("utf-8", "replace")
 

@@ -18,7 +18,7 @@ from fedsim.metrics.spool import Spool
 
 log = logging.getLogger(__name__)
 
-FIRST_RETRY_S, LAST_RETRY_S = 0.5, 30.0
+FIRST_RETRY_S, MAX_RETRY_S = 0.5, 30.0
 
 
 class UnwelcomeError(Exception):
@@ -143,7 +143,7 @@ class SpoolingSink(Sink):
         is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._is_rejected)
         self._is_rejected = self._is_rejected or isinstance(error, UnwelcomeError)
         self._retry_at = time.monotonic() + self._wait_s
-        self._wait_s = min(2 * self._wait_s, LAST_RETRY_S)
+        self._wait_s = min(2 * self._wait_s, MAX_RETRY_S)
         # `orig` is the driver's message, without the SQL statement that SQLAlchemy adds.
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
         log.log(

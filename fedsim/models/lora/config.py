@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.models.lora.methods import LoraMethod, catalogue
+from fedsim.models.lora.methods import LoraMethod, get_catalog
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class Lora:
     train: tuple[str, ...] = ()
     """Modules that train in full beside the adapters, such as a new head. Names are matched as in `targets`."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the list of target layers is empty."""
         if self.targets == ():
             yield "targets", "name at least one linear layer, or write `targets: all-linear`"
@@ -58,14 +58,14 @@ class Lora:
         return self.alpha / self.rank
 
     @property
-    def variant(self) -> LoraMethod:
+    def method_implementation(self) -> LoraMethod:
         """The object that implements the federated LoRA variant named in `method`."""
-        return catalogue()[self.method]()
+        return get_catalog()[self.method]()
 
     @property
-    def moves_base(self) -> bool:
+    def updates_base_weights(self) -> bool:
         """Whether the server changes the frozen base weights, so that the adapter alone is not the trained model."""
-        return self.variant.moves_base
+        return self.method_implementation.updates_base_weights
 
 
 def find_lora(model: object) -> Lora | None:

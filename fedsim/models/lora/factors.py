@@ -14,29 +14,29 @@ from fedsim.core import Layout
 from fedsim.models.lora.config import Lora
 from fedsim.models.lora.methods.base import Factor
 
-ADAPTER = "default"
+PEFT_ADAPTER_NAME = "default"
 """The name that the library peft gives to a module's only LoRA adapter."""
-RESIDUAL = "lora_residual"
+RESIDUAL_BUFFER_NAME = "lora_residual"
 """The name of the buffer that accumulates the server's changes to a layer's base weight (FedEx-LoRA)."""
 
 Array = npt.NDArray[Any]
 
 
-def factor_suffix(factor: Factor) -> str:
+def get_factor_suffix(factor: Factor) -> str:
     """Return the suffix that peft appends to a layer's name to name the LoRA factor A or B.
 
-    >>> factor_suffix("A")
+    >>> get_factor_suffix("A")
     '.lora_A.default.weight'
     """
-    return f".lora_{factor}.{ADAPTER}.weight"
+    return f".lora_{factor}.{PEFT_ADAPTER_NAME}.weight"
 
 
 def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
     """Return the indices of the tensors that are not trained in a round, because RoLoRA alternates between factors."""
-    factor = None if lora is None else lora.variant.paused(round)
+    factor = None if lora is None else lora.method_implementation.get_paused_factor(round)
     if factor is None:
         return frozenset()
-    return frozenset(k for k, name in enumerate(layout.names) if name.endswith(factor_suffix(factor)))
+    return frozenset(k for k, name in enumerate(layout.names) if name.endswith(get_factor_suffix(factor)))
 
 
 def find_paused_entries(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
@@ -46,62 +46,64 @@ def find_paused_entries(lora: Lora | None, layout: Layout, round: int) -> npt.ND
 
 
 @dataclass(frozen=True, eq=False)
-class Adapters:
+class AdapterLayout:
     """Locates each layer's LoRA factors B and A within the global model's flat parameter vector.
 
     Attributes
     ----------
     lora : the LoRA options.
     layout : the names and shapes of the tensors that the server holds.
-    frozen : the values of the factors that never train, by name.
+    frozen_factors : the values of the factors that never train, by name.
     """
 
     lora: Lora
     layout: Layout
-    frozen: Mapping[str, Array] = field(default_factory=dict)
+    frozen_factors: Mapping[str, Array] = field(default_factory=dict)
 
     @cached_property
-    def layers(self) -> tuple[str, ...]:
+    def layer_names(self) -> tuple[str, ...]:
         """The names of the layers whose two LoRA factors are both known to the server, and not kept by the clients."""
-        known = dict.fromkeys((*self.layout.names, *self.frozen))
-        with_b = (name.removesuffix(factor_suffix("B")) for name in known if name.endswith(factor_suffix("B")))
-        return tuple(layer for layer in with_b if layer + factor_suffix("A") in known)
+        known = dict.fromkeys((*self.layout.names, *self.frozen_factors))
+        with_b = (name.removesuffix(get_factor_suffix("B")) for name in known if name.endswith(get_factor_suffix("B")))
+        return tuple(layer for layer in with_b if layer + get_factor_suffix("A") in known)
 
     @cached_property
-    def others(self) -> npt.NDArray[np.bool_]:
+    def non_factor_mask(self) -> npt.NDArray[np.bool_]:
         """A mask of the flat parameters that are not LoRA factors, such as those of a classification head."""
-        factors = {layer + factor_suffix(factor) for layer in self.layers for factor in ("A", "B")}
+        factors = {layer + get_factor_suffix(factor) for layer in self.layer_names for factor in ("A", "B")}
         return np.repeat([name not in factors for name in self.layout.names], self.layout.sizes)
 
     @cached_property
     def base_shapes(self) -> tuple[tuple[int, ...], ...]:
         """The shape of each pretrained weight matrix that the server changes, as FedEx-LoRA does."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
-        return tuple(shape for name, shape in named if name.endswith(RESIDUAL))
+        return tuple(shape for name, shape in named if name.endswith(RESIDUAL_BUFFER_NAME))
 
-    def factors(self, params: Array) -> Iterator[tuple[Array, Array]]:
+    def iterate_factors(self, params: Array) -> Iterator[tuple[Array, Array]]:
         """Yield each layer's LoRA factors B (outputs, rank) and A (rank, inputs) from a flat model, in float64."""
-        tensors = {**self.layout.views(params), **self.frozen}
-        for layer in self.layers:
-            b, a = tensors[layer + factor_suffix("B")], tensors[layer + factor_suffix("A")]
+        tensors = {**self.layout.split_into_views(params), **self.frozen_factors}
+        for layer in self.layer_names:
+            b, a = tensors[layer + get_factor_suffix("B")], tensors[layer + get_factor_suffix("A")]
             yield b.astype(np.float64), a.astype(np.float64)
 
-    def changes(self, updates: Array) -> Iterator[tuple[Array, Array]]:
+    def iterate_factor_updates(self, updates: Array) -> Iterator[tuple[Array, Array]]:
         """Yield the changes of each layer's LoRA factors B and A, given flat updates. A frozen factor gives zeros.
 
         Any leading axes of `updates` are kept.
         """
-        zeros = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen.items()}
-        tensors = {**self.layout.views(updates), **zeros}
-        for layer in self.layers:
-            yield tensors[layer + factor_suffix("B")], tensors[layer + factor_suffix("A")]
+        zeros = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen_factors.items()}
+        tensors = {**self.layout.split_into_views(updates), **zeros}
+        for layer in self.layer_names:
+            yield tensors[layer + get_factor_suffix("B")], tensors[layer + get_factor_suffix("A")]
 
-    def residuals(self, params: Array) -> Iterator[Array]:
+    def iterate_base_residuals(self, params: Array) -> Iterator[Array]:
         """Yield each layer's accumulated change to its pretrained weight (FedEx-LoRA), as a view of a flat model."""
-        buffers = Layout(self.layout.buffers.names, self.layout.buffers.shapes).views(params[self.layout.size :])
-        return (buffers[f"{layer}.base_layer.{RESIDUAL}"] for layer in self.layers)
+        buffers = Layout(self.layout.buffers.names, self.layout.buffers.shapes).split_into_views(
+            params[self.layout.size :]
+        )
+        return (buffers[f"{layer}.base_layer.{RESIDUAL_BUFFER_NAME}"] for layer in self.layer_names)
 
-    def count_base_bytes(self, ranks: Array) -> int:
+    def count_base_download_bytes(self, ranks: Array) -> int:
         """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
 
         `ranks` holds, for each client, the total rank of the changes that it has not yet received.

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from fedsim.core import ScenarioError
 from fedsim.models.lora.config import Lora
-from fedsim.models.lora.factors import ADAPTER, RESIDUAL, Array, factor_suffix
+from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, RESIDUAL_BUFFER_NAME, Array, get_factor_suffix
 
 if TYPE_CHECKING:
     from peft import LoraConfig
@@ -74,16 +74,16 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer.
         warnings.filterwarnings("ignore", ".*tie_word_embeddings")  # `merge_adapters` unties the weights.
-        inject_adapter_in_model(config, module, ADAPTER)
+        inject_adapter_in_model(config, module, PEFT_ADAPTER_NAME)
     module.requires_grad_(False)
     for part in trained:
         part.float().requires_grad_(True)
-    for _, layer in adapted_layers(module):
-        layer.lora_A.float().requires_grad_(lora.variant.frozen != "A")
-        layer.lora_B.float().requires_grad_(lora.variant.frozen != "B")
-        if lora.moves_base:
+    for _, layer in iterate_adapted_layers(module):
+        layer.lora_A.float().requires_grad_(lora.method_implementation.frozen_factor != "A")
+        layer.lora_B.float().requires_grad_(lora.method_implementation.frozen_factor != "B")
+        if lora.updates_base_weights:
             # float32, because a round's change would be rounded away in 16 bits.
-            layer.base_layer.register_buffer(RESIDUAL, torch.zeros(layer.out_features, layer.in_features))
+            layer.base_layer.register_buffer(RESIDUAL_BUFFER_NAME, torch.zeros(layer.out_features, layer.in_features))
             layer.base_layer.register_forward_hook(_add_residual)
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoderLayer):
@@ -92,14 +92,14 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     return config
 
 
-def adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
+def iterate_adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the name and the peft module of every layer that has a LoRA adapter, in the module's order."""
     return ((name, layer) for name, layer in module.named_modules() if _is_adapted(layer))
 
 
 def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
     """Return copies of a module's frozen LoRA factors, such as A in FFA-LoRA, by parameter name."""
-    suffixes = (factor_suffix("A"), factor_suffix("B"))
+    suffixes = (get_factor_suffix("A"), get_factor_suffix("B"))
     named = ((name, value) for name, value in module.named_parameters() if name.endswith(suffixes))
     return {name: value.detach().cpu().numpy().copy() for name, value in named if not value.requires_grad}
 
@@ -111,15 +111,19 @@ def merge_adapters(module: nn.Module) -> None:
 
     The merged weight is a new tensor of the base's dtype, so a layer that was tied to it keeps the pretrained values.
     """
-    for name, layer in list(adapted_layers(module)):
+    for name, layer in list(iterate_adapted_layers(module)):
         base = layer.base_layer
         with torch.no_grad():
-            change = layer.scaling[ADAPTER] * layer.lora_B[ADAPTER].weight @ layer.lora_A[ADAPTER].weight
-            change = change + getattr(base, RESIDUAL, 0.0)
+            change = (
+                layer.scaling[PEFT_ADAPTER_NAME]
+                * layer.lora_B[PEFT_ADAPTER_NAME].weight
+                @ layer.lora_A[PEFT_ADAPTER_NAME].weight
+            )
+            change = change + getattr(base, RESIDUAL_BUFFER_NAME, 0.0)
             weight = base.weight.float() + (change.T if _is_transposed(base) else change)
         plain = copy(base)
         plain._parameters = {**base._parameters, "weight": nn.Parameter(weight.to(base.weight.dtype), False)}
-        plain._buffers = {key: value for key, value in base._buffers.items() if key != RESIDUAL}
+        plain._buffers = {key: value for key, value in base._buffers.items() if key != RESIDUAL_BUFFER_NAME}
         plain._forward_hooks = type(base._forward_hooks)(
             (key, hook) for key, hook in base._forward_hooks.items() if hook is not _add_residual
         )
@@ -129,7 +133,7 @@ def merge_adapters(module: nn.Module) -> None:
 
 
 def _add_residual(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-    residual = layer.get_buffer(RESIDUAL)
+    residual = layer.get_buffer(RESIDUAL_BUFFER_NAME)
     return output + nn.functional.linear(inputs[0].to(residual.dtype), residual).to(output.dtype)
 
 

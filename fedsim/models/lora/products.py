@@ -15,7 +15,7 @@ _MAX_GRAM_ENTRIES = 1 << 22
 """The maximum number of entries in a temporary Gram matrix, which limits the memory use."""
 
 
-def multiply(left: Vector, right: Vector) -> Vector:
+def matmul_reproducibly(left: Vector, right: Vector) -> Vector:
     """Return `left @ right` in float64. The result is bitwise independent of thread count and memory alignment.
 
     NumPy's `@` does not guarantee that. PyTorch runs on one thread here, and its copies are aligned.
@@ -31,26 +31,28 @@ def sum_products(left: Vector, right: Vector) -> Vector:
     >>> sum_products(np.array([[[2.0], [0.0]], [[0.0], [2.0]]]), np.array([[[1.0, 1.0]], [[3.0, -3.0]]])).tolist()
     [[2.0, 2.0], [6.0, -6.0]]
     """
-    return multiply(*_concatenate_factors(left, right))
+    return matmul_reproducibly(*_concatenate_factors(left, right))
 
 
-def square_norm_of_sum(left: Vector, right: Vector) -> float:
+def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
     """Return the squared Frobenius norm of the sum of all `left[i] @ right[i]`. A low-rank sum is never formed."""
     wide, tall = _concatenate_factors(left, right)
     (m, rank), n = wide.shape, tall.shape[1]
     if rank * (m + n) < m * n:
         # Rounding can make the result negative. `maximum` keeps NaN, unlike `max`.
-        return float(np.maximum(square_norms(wide[None], tall[None])[0], 0.0))
-    return float((multiply(wide, tall) ** 2).sum())
+        return float(np.maximum(compute_squared_norms(wide[None], tall[None])[0], 0.0))
+    return float((matmul_reproducibly(wide, tall) ** 2).sum())
 
 
-def square_norms(left: Vector, right: Vector) -> Vector:
+def compute_squared_norms(left: Vector, right: Vector) -> Vector:
     """Return the squared Frobenius norm of each matrix product `left[i] @ right[i]`, without forming the products."""
-    norms: Vector = (multiply(left.swapaxes(1, 2), left) * multiply(right, right.swapaxes(1, 2))).sum(axis=(1, 2))
+    norms: Vector = (
+        matmul_reproducibly(left.swapaxes(1, 2), left) * matmul_reproducibly(right, right.swapaxes(1, 2))
+    ).sum(axis=(1, 2))
     return norms
 
 
-def inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
+def compute_inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
     """Return the Frobenius inner products between all pairs of the low-rank matrices `left[i] @ right[i]`.
 
     With `crossed`, entry (i, j) is the inner product of `left[i] @ right[j]` and `left[j] @ right[i]`.
@@ -60,8 +62,8 @@ def inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vec
     products, step = np.empty((count, count)), max(1, _MAX_GRAM_ENTRIES // (count * rank * rank))
     for first in range(0, count, step):
         part = slice(first * rank, (first + step) * rank)
-        lefts = multiply(wide[:, part].T, wide).reshape(-1, rank, count, rank)  # L_i' L_j
-        rights = multiply(tall[part], tall.T).reshape(-1, rank, count, rank)  # R_i R_j'
+        lefts = matmul_reproducibly(wide[:, part].T, wide).reshape(-1, rank, count, rank)  # L_i' L_j
+        rights = matmul_reproducibly(tall[part], tall.T).reshape(-1, rank, count, rank)  # R_i R_j'
         products[first : first + step] = np.einsum("iajb,ibja->ij" if crossed else "iajb,iajb->ij", lefts, rights)
     return products
 

@@ -8,9 +8,9 @@ from typing import Any
 from torch import nn
 from torch.jit import ScriptModule
 
-from fedsim.plugins.object_state import fingerprint_state, is_data, is_own
+from fedsim.plugins.object_state import fingerprint_state, is_data_value, is_user_object
 
-STANDARD = frozenset(vars(nn.Module()))
+BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
 
 
@@ -29,7 +29,7 @@ class AttributeSnapshot:
             (part, self._copy_attributes(vars(part)), self._hash_mutable_attributes(vars(part))) for part in parts
         ]
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """Restore the attributes of every submodule, and delete those that were added since the snapshot."""
         for part, saved, digests in self._saved:
             current = vars(part)
@@ -37,7 +37,7 @@ class AttributeSnapshot:
                 del current[name]
             current_digests = self._hash_mutable_attributes(current)
             for name, value in saved.items():
-                if name in STANDARD and isinstance(value, dict):
+                if name in BUILTIN_MODULE_ATTRIBUTES and isinstance(value, dict):
                     current[name].clear()  # Keep the same dictionary, because hook handles refer to it.
                     current[name].update(value)
                 elif name not in digests:
@@ -47,13 +47,21 @@ class AttributeSnapshot:
 
     def _hash_mutable_attributes(self, attributes: dict[str, Any]) -> dict[str, bytes]:
         """Return hashes of the module attributes that could be changed in place, such as lists and user objects."""
-        mutable = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
+        mutable = {
+            n: v
+            for n, v in attributes.items()
+            if n not in BUILTIN_MODULE_ATTRIBUTES and (is_data_value(v) or is_user_object(v))
+        }
         return fingerprint_state(mutable, self._by_identity)
 
     def _copy_attributes(self, attributes: dict[str, Any]) -> dict[str, Any]:
         digests = self._hash_mutable_attributes(attributes)
         return {
-            name: copy.copy(value) if name in STANDARD else self._copy(value) if name in digests else value
+            name: copy.copy(value)
+            if name in BUILTIN_MODULE_ATTRIBUTES
+            else self._copy(value)
+            if name in digests
+            else value
             for name, value in attributes.items()
         }
 

@@ -20,15 +20,15 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
-from fedsim.models.lora.factors import RESIDUAL
+from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
 from fedsim.models.modules.attributes import AttributeSnapshot
-from fedsim.models.modules.trial import are_tensors_equal, restoring_module
+from fedsim.models.modules.trial import are_tensors_equal, restoring_module_tensors
 
-AS_IT_IS = (torch.float32, torch.float16, torch.bfloat16)
+DIRECTLY_STORED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 """The buffer dtypes whose values are stored directly, and not as a difference from their initial values."""
 _WIDE_INTEGERS = (torch.int64, torch.uint64)
 _CONSTANTS_ATTRIBUTE = "_fedsim_constant_buffers"
-"""The attribute in which `mark_constants` lists a layer's constant buffers."""
+"""The attribute in which `mark_constant_buffers` lists a layer's constant buffers."""
 
 
 def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
@@ -37,13 +37,13 @@ def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
     return Buffers(
         tuple(name for name, _ in buffers),
         tuple(tuple(tensor.shape) for _, tensor in buffers),
-        tuple(0 if name.endswith(RESIDUAL) else tensor.element_size() for name, tensor in buffers),
+        tuple(0 if name.endswith(RESIDUAL_BUFFER_NAME) else tensor.element_size() for name, tensor in buffers),
         local=mode == "local",
-        read_only=sum(tensor.numel() for name, tensor in buffers if name.endswith(RESIDUAL)),
+        read_only=sum(tensor.numel() for name, tensor in buffers if name.endswith(RESIDUAL_BUFFER_NAME)),
     )
 
 
-def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
+def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
     """Mark constant buffers that cannot be averaged (sparse or non-finite ones), so that they are not aggregated.
 
     The module must be in training mode. A forward pass on the batch `x` shows which of these buffers are constant. A
@@ -61,14 +61,14 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
     if not candidates:
         return
     attributes = AttributeSnapshot(module)
-    with restoring_module(module), torch.no_grad():
+    with restoring_module_tensors(module), torch.no_grad():
         with suppress(Exception):  # A later check on real examples reports a forward pass that fails.
             module(x)
         changed = [
             (current := layer._buffers[key]) is None or not are_tensors_equal(current, initial)
             for _, layer, key, initial in candidates
         ]
-    attributes.put_back()
+    attributes.restore()
     for (name, layer, key, initial), changes in zip(candidates, changed, strict=True):
         if not changes:
             vars(layer)[_CONSTANTS_ATTRIBUTE] = (*vars(layer).get(_CONSTANTS_ATTRIBUTE, ()), key)
@@ -180,7 +180,7 @@ class ModuleBuffers:
 
 def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
     """Convert a buffer to float32 for aggregation. Integers and float64 become differences from the initial value."""
-    if current.dtype in AS_IT_IS:
+    if current.dtype in DIRECTLY_STORED_DTYPES:
         return current.float()
     if current.dtype == initial.dtype and current.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
         return (current.view(torch.int64) - initial.view(torch.int64)).float()
@@ -189,7 +189,7 @@ def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
 
 def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
     """Convert a buffer's stored float32 values back to its own dtype, adding the initial value where needed."""
-    if initial.dtype in AS_IT_IS:
+    if initial.dtype in DIRECTLY_STORED_DTYPES:
         return part.to(initial.dtype)
     if initial.dtype in _WIDE_INTEGERS:
         # Only the lowest bit goes through float64, so that a tie still rounds to the even integer.
@@ -202,8 +202,10 @@ def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
 def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     """Yield (full name, layer, attribute name, tensor) for each buffer that is stored with the model's parameters."""
     # FedEx-LoRA's change to a pretrained weight is part of the model in every mode, and comes last.
-    for name, layer, key, tensor in sorted(_iterate_buffers(module), key=lambda entry: entry[2] == RESIDUAL):
-        if mode == "frozen" and key != RESIDUAL:
+    for name, layer, key, tensor in sorted(
+        _iterate_buffers(module), key=lambda entry: entry[2] == RESIDUAL_BUFFER_NAME
+    ):
+        if mode == "frozen" and key != RESIDUAL_BUFFER_NAME:
             continue
         if key not in layer._non_persistent_buffers_set and key not in vars(layer).get(_CONSTANTS_ATTRIBUTE, ()):
             if tensor.is_complex():

@@ -14,16 +14,16 @@ from fedsim.core import CapacityError, Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
 from fedsim.core.input_fields import InputFields
-from fedsim.core.rng import digest
-from fedsim.models.config import Model, OwnModule
+from fedsim.core.rng import derive_key
+from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constants, set_training_mode
-from fedsim.models.modules.calling import adapt_calls
-from fedsim.models.modules.files import load_file
+from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constant_buffers, set_training_mode
+from fedsim.models.modules.calling import add_input_output_hooks
+from fedsim.models.modules.files import load_initial_weights
 from fedsim.plugins.errors import format_error
-from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error, memory_limit
+from fedsim.system.memory_limit import describe_allocation_error, find_memory_limit, is_allocation_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,7 +33,7 @@ BYTES_PER_PARAMETER = 16
 all in float32."""
 
 
-def build(
+def build_model(
     config: Model,
     input_shape: tuple[int, ...],
     num_classes: int,
@@ -55,11 +55,13 @@ def build(
     ScenarioError : the model does not accept examples of this shape, or cannot be trained.
     CapacityError : the model is too large for the memory that this process may use.
     """
-    if config.keeps_values:
-        return _build_seeded_module(config, input_shape, num_classes, digest(seed, "module", *numbers), tokens, fields)
+    if config.uses_module_initialization:
+        return _build_seeded_module(
+            config, input_shape, num_classes, derive_key(seed, "module", *numbers), tokens, fields
+        )
     try:
         with torch.device("meta"):
-            module = config.module(input_shape, num_classes)
+            module = config.build_module(input_shape, num_classes)
     except RuntimeError as error:  # A tensor would have more than 2^63 entries.
         raise CapacityError(f"model: {config.name} is too large: {error}") from error
     _check_size(config, module)
@@ -71,8 +73,8 @@ def build(
 
 def _check_size(config: Model, module: nn.Module) -> None:
     """Reject a model that is too large for the available memory, before the system kills the process."""
-    count = sum(value.numel() for value in list_trainable(module))
-    limit, name = memory_limit()
+    count = sum(value.numel() for value in list_trainable_parameters(module))
+    limit, name = find_memory_limit()
     if BYTES_PER_PARAMETER * count > limit:
         raise CapacityError(
             f"model: {config.name} has {count:,} parameters and needs at least {BYTES_PER_PARAMETER * count:,} bytes "
@@ -90,14 +92,14 @@ def build_layout(module: nn.Module, mode: str = "average") -> Layout:
     return Layout(names, shapes, build_buffer_layout(module, mode))
 
 
-def list_trainable(module: nn.Module) -> list[nn.Parameter]:
+def list_trainable_parameters(module: nn.Module) -> list[nn.Parameter]:
     """Return a module's trainable parameters, in the order in which they appear in the flat parameter vector."""
     return [value for value in module.parameters() if value.requires_grad]
 
 
 def flatten_module(module: nn.Module, mode: str = "average") -> Parameters:
     """Return a module's trainable parameters, followed by its buffers, as one flat float32 vector."""
-    parts = [value.detach().reshape(-1) for value in list_trainable(module)]
+    parts = [value.detach().reshape(-1) for value in list_trainable_parameters(module)]
     vector: Parameters = torch.cat([*parts, ModuleBuffers(module, mode).read()]).cpu().numpy().astype(np.float32)
     return vector
 
@@ -110,11 +112,11 @@ def _build_seeded_module(
     with generators.restoring_generators():
         generators.seed_from_key(key)
         try:
-            module: Any = config.module(input_shape, num_classes)
+            module: Any = config.build_module(input_shape, num_classes)
             is_module = isinstance(module, nn.Module)
             if is_module:
-                if isinstance(config, OwnModule):
-                    adapt_calls(module, fields)
+                if isinstance(config, CustomModel):
+                    add_input_output_hooks(module, fields)
                 _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=dtype))
         except Exception as error:
             if is_allocation_error(error.__cause__ or error):
@@ -131,14 +133,16 @@ def _build_seeded_module(
             )
         lora = find_lora(config)
         if lora is not None:
-            if config.start_file is not None:  # The file uses the parameter names from before adapters are added.
-                load_file(module, config.start_file)
-            add_adapters(module, lora, config.find_head(module))
+            if (
+                config.initial_weights_source is not None
+            ):  # The file uses the parameter names from before adapters are added.
+                load_initial_weights(module, config.initial_weights_source)
+            add_adapters(module, lora, config.find_head_modules(module))
     if lines := [f"model: {config.name}: {line}" for line in _check_trainable(module)]:
         raise ScenarioError("\n".join(lines))
     _check_size(config, module)
-    if config.start_file is not None and lora is None:
-        load_file(module, config.start_file)
+    if config.initial_weights_source is not None and lora is None:
+        load_initial_weights(module, config.initial_weights_source)
     set_training_mode(module, config.buffer_mode)
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
@@ -146,7 +150,7 @@ def _build_seeded_module(
         torch._C._jit_set_profiling_mode(False)
     with generators.restoring_generators():
         generators.seed_from_key(key)
-        mark_constants(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=dtype))
+        mark_constant_buffers(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=dtype))
     built: nn.Module = module
     return built
 

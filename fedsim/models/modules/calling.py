@@ -21,7 +21,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
 
 
-def adapt_calls(module: nn.Module, fields: InputFields | None) -> None:
+def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> None:
     """Add forward hooks that unpack packed dict inputs into a module's arguments, and extract its output's logits.
 
     Raises
@@ -39,12 +39,12 @@ def adapt_calls(module: nn.Module, fields: InputFields | None) -> None:
         module.register_forward_hook(_extract_logits, with_kwargs=True)
 
 
-def unpack_fields(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
+def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
     """Split a batch of packed rows into a dict of input tensors, and trim padding beyond the longest sequence.
 
     >>> from fedsim.core.input_fields import InputField
     >>> both = InputFields(tuple(InputField(name, (3,), "int64") for name in ("input_ids", "attention_mask")), True)
-    >>> unpack_fields(torch.tensor([[7, 8, 0, 1, 1, 0], [9, 0, 0, 1, 0, 0]]), both)["input_ids"].tolist()
+    >>> unpack_dict_inputs(torch.tensor([[7, 8, 0, 1, 1, 0], [9, 0, 0, 1, 0, 0]]), both)["input_ids"].tolist()
     [[7, 8], [9, 0]]
     """
     columns = fields.columns
@@ -59,7 +59,7 @@ def unpack_fields(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
     return {field.name: tensors[field.name].to(getattr(torch, field.dtype)).contiguous() for field in fields.fields}
 
 
-def cuts_padding(module: nn.Module) -> bool:
+def has_dynamic_padding(module: nn.Module) -> bool:
     """Return whether a module trims padding per batch, so that its sequence length varies between batches."""
     return any(isinstance(hook, _UnpackFields) and hook.fields.padded for hook in module._forward_pre_hooks.values())
 
@@ -74,7 +74,7 @@ class _UnpackFields:
     def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         if len(args) != 1 or not isinstance(args[0], Tensor) or kwargs.keys() & self.fields.columns.keys():
             return None
-        tensors = unpack_fields(args[0], self.fields)
+        tensors = unpack_dict_inputs(args[0], self.fields)
         if self.keywords is None:
             return (tensors,), kwargs
         return (), {name: tensors[name] for name in self.keywords} | kwargs

@@ -18,7 +18,7 @@ _SHAPE_OPS: frozenset[Any] = frozenset({"size", getattr, operator.getitem, len, 
 _IDENTITY_OPS: frozenset[Any] = frozenset({"contiguous", "float"})
 
 
-def is_chain(module: nn.Module, x: Tensor) -> bool:
+def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     """Return whether a module is a plain MLP: linear layers with biases and ReLU between them, on flattened inputs.
 
     torch.fx traces the forward pass. The traced layers must then reproduce the module's outputs and gradients, both on

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core import ScenarioError
-from fedsim.models.lora.factors import RESIDUAL
+from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
 
 
 def enable_checkpointing(module: nn.Module) -> None:
@@ -69,7 +69,8 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         (layer, key, value.clone())
         for layer in block.modules()
         for key, value in layer._buffers.items()
-        if value is not None and key != RESIDUAL  # FedEx-LoRA's residual is large, and training never changes it.
+        if value is not None
+        and key != RESIDUAL_BUFFER_NAME  # FedEx-LoRA's residual is large, and training never changes it.
     ]
     return checkpoint(
         forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_earlier_buffers(buffers))

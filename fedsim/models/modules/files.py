@@ -10,10 +10,10 @@ from safetensors.torch import load
 from torch import nn
 
 from fedsim.core import ScenarioError
-from fedsim.models.starting import Weights
+from fedsim.models.starting import WeightsFile
 
 
-def load_file(module: nn.Module, weights: Weights) -> None:
+def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
     """Load a module's parameters and persistent buffers from a safetensors file.
 
     Raises
@@ -28,7 +28,7 @@ def load_file(module: nn.Module, weights: Weights) -> None:
     except SafetensorError as error:
         raise ScenarioError(f"{prefix} is not a safetensors file: {error}") from error
     wanted = module.state_dict(keep_vars=True)
-    names = match_names(saved, wanted)
+    names = match_state_dict_names(saved, wanted)
     loaded = {names[name]: value for name, value in saved.items()}
     # A tied tensor needs only one of its names. The format cannot store sparse tensors.
     needed = {id(value): name for name, value in reversed(wanted.items()) if value.layout == torch.strided}
@@ -50,14 +50,14 @@ def load_file(module: nn.Module, weights: Weights) -> None:
                 wanted[name].copy_(value.to_sparse(layout=wanted[name].layout))
 
 
-def match_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+def match_state_dict_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
     """Map each tensor name in a weights file to the module's name for it. A name without a match maps to itself.
 
     `DataParallel` and `DistributedDataParallel` add `module.` to the names of the module that they wrap, and
     `torch.compile` adds `_orig_mod.`. Either side may have been wrapped, as a whole or in parts. An exact match takes
     precedence, and an ambiguous match is not used.
 
-    >>> match_names(["module._orig_mod.fc.weight", "module.extra"], ["fc.weight"])
+    >>> match_state_dict_names(["module._orig_mod.fc.weight", "module.extra"], ["fc.weight"])
     {'module._orig_mod.fc.weight': 'fc.weight', 'module.extra': 'module.extra'}
     """
     for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import jacrev, vmap
 
-from fedsim.models.modules.sharing import call_with
+from fedsim.models.modules.sharing import call_with_parameters
 from fedsim.task import Loss
 
 CHUNK_ELEMENTS = 1 << 22
@@ -25,7 +25,7 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
     """
 
     def scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:
-        values = loss.scores(call_with(module, parameters, example.unsqueeze(0)))
+        values = loss.compute_fisher_scores(call_with_parameters(module, parameters, example.unsqueeze(0)))
         assert values is not None, "scenario validation rejects a loss without Fisher scores"
         return values.reshape(-1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-IMAGE_POSITIONS = 200
+WEIGHT_USES_PER_IMAGE = 200
 """Roughly how often a vision transformer or a ResNet uses each weight for one image of 224 x 224 pixels."""
 
 
@@ -17,13 +17,13 @@ def estimate_pretrained_flops(module: nn.Module, tokens: int | None) -> float:
     """
     layers = (layer for layer in module.modules() if not isinstance(layer, nn.Embedding))
     weights = sum(weight.numel() for layer in layers for weight in layer.parameters(recurse=False) if weight.dim() > 1)
-    return 2.0 * weights * (tokens or IMAGE_POSITIONS)
+    return 2.0 * weights * (tokens or WEIGHT_USES_PER_IMAGE)
 
 
-def forward_flops(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> float:
+def count_forward_flops(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> float:
     """Return the multiplications and additions of one example's forward pass in linear and convolution layers.
 
-    >>> forward_flops(nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2)), (3,))
+    >>> count_forward_flops(nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2)), (3,))
     40.0
     """
     total = 0.0

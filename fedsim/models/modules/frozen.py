@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core import Layout
-from fedsim.models.modules.attributes import STANDARD
-from fedsim.models.modules.buffers import AS_IT_IS
-from fedsim.plugins.object_state import is_own
+from fedsim.models.modules.attributes import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.models.modules.buffers import DIRECTLY_STORED_DTYPES
+from fedsim.plugins.object_state import is_user_object
 
 
-def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
+def compute_frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
     """Return the SHA-256 of the frozen tensors of a newly built module, or None if it has no such tensors.
 
     A module may load these tensors from a file or a model hub that the scenario does not mention.
@@ -34,13 +34,13 @@ def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():
         # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
-        relative = value.dtype not in AS_IT_IS and not name.endswith("num_batches_tracked")
+        relative = value.dtype not in DIRECTLY_STORED_DTYPES and not name.endswith("num_batches_tracked")
         if relative or name not in layout.buffers.names:
             yield name, value
     seen: dict[int, object] = {id(one): one for one in (*module.modules(), *module.parameters(), *module.buffers())}
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():
-            if key not in STANDARD:
+            if key not in BUILTIN_MODULE_ATTRIBUTES:
                 yield from _find_unregistered_tensors(f"{path}.{key}" if path else key, value, seen)
 
 
@@ -66,7 +66,7 @@ def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]
         for index, (key, item) in enumerate(items.items()):
             # The text of other keys may contain a memory address.
             yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else index}", item, seen)
-    elif isinstance(value, nn.Module) or is_own(value):
+    elif isinstance(value, nn.Module) or is_user_object(value):
         yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
 
 

@@ -1,7 +1,7 @@
 """Share a model's large frozen parameters between processes, so that each machine holds them only once.
 
 The main process, the workers and the runs of a study each build their own copies of the module for training and
-evaluation. `share_frozen` moves the frozen parameters of each copy into one memory segment. A parameter is replaced
+evaluation. `share_frozen_parameters` moves the frozen parameters of each copy into one memory segment. A parameter is replaced
 only by identical bytes, so sharing cannot change a result.
 
 On Linux a segment is an anonymous, sealed file. Other processes of the same user find it through an empty marker file
@@ -26,19 +26,21 @@ from torch import Tensor, nn
 
 from fedsim.system.portable import release_freed_memory
 
-SMALLEST_TENSOR = 256 << 10
+MIN_SHARED_TENSOR_BYTES = 256 << 10
 """The minimum size in bytes of a frozen parameter that is shared between processes. Smaller ones include those that
 depend on the seed, such as a frozen LoRA factor."""
-SMALLEST_BASE = 8 << 20
+MIN_SHARED_MODEL_BYTES = 8 << 20
 """A model's frozen parameters are shared between processes only if the large ones add up to this many bytes."""
 _ALIGNMENT = 64
 _COMPARED_BYTES = 1 << 20
 
-_segments: weakref.WeakSet[Segment] = weakref.WeakSet()
+_segments: weakref.WeakSet[SharedMemorySegment] = weakref.WeakSet()
 """The shared memory segments that the modules of this process use."""
 
 
-def share_frozen(module: nn.Module, device: torch.device | None = None, *, writable: bool = False) -> dict[str, Tensor]:
+def share_frozen_parameters(
+    module: nn.Module, device: torch.device | None = None, *, writable: bool = False
+) -> dict[str, Tensor]:
     """Move a CPU module's large frozen parameters to shared memory, which all copies of the same model use.
 
     Parameters
@@ -55,11 +57,11 @@ def share_frozen(module: nn.Module, device: torch.device | None = None, *, writa
     Examples
     --------
     >>> first, second = (nn.Embedding.from_pretrained(torch.ones(1 << 16, 64)) for _ in range(2))
-    >>> [*share_frozen(first)], [*share_frozen(second)], first.weight.data_ptr() == second.weight.data_ptr()
+    >>> [*share_frozen_parameters(first)], [*share_frozen_parameters(second)], first.weight.data_ptr() == second.weight.data_ptr()
     (['weight'], ['weight'], True)
     """
     frozen = _find_shareable(module)
-    if sum(value.nbytes for value in frozen.values()) < SMALLEST_BASE:
+    if sum(value.nbytes for value in frozen.values()) < MIN_SHARED_MODEL_BYTES:
         return {}
     try:
         segment, names = _find_or_create_segment(frozen)
@@ -81,7 +83,7 @@ def have_equal_bytes(one: Tensor, other: Tensor) -> bool:
     return all(np.array_equal(left[part], right[part]) for part in parts)
 
 
-class Segment:
+class SharedMemorySegment:
     """A memory-mapped file with the frozen parameters of one model, which several processes can share.
 
     The segment owns the file descriptor `file`, and closes it.
@@ -108,11 +110,11 @@ class Segment:
             copies[name] = self._copies["cpu"][name].to(device)
         return copies[name]
 
-    def find_equal(self, frozen: Mapping[str, Tensor]) -> list[str]:
+    def find_equal_parameters(self, frozen: Mapping[str, Tensor]) -> list[str]:
         """Return the names of the given parameters whose bytes equal those in this shared memory segment."""
         return [name for name, value in frozen.items() if have_equal_bytes(value, self._copies["cpu"][name])]
 
-    def publish(self, folder: Path) -> None:
+    def write_marker_file(self, folder: Path) -> None:
         """Create the marker file through which other processes find this shared memory segment."""
         marker = folder / f"{self.key}.{os.getpid()}.{self._file}"
         marker.touch()
@@ -129,7 +131,7 @@ def _find_shareable(module: nn.Module) -> dict[str, Tensor]:
         if type(value) is nn.Parameter
         and (value.device.type, value.layout, value.is_quantized) == ("cpu", torch.strided, False)
         and value.is_contiguous()
-        and value.nbytes >= SMALLEST_TENSOR
+        and value.nbytes >= MIN_SHARED_TENSOR_BYTES
         and value.untyped_storage().data_ptr() not in storages
     }
 
@@ -143,26 +145,26 @@ def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
     return offsets
 
 
-def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[Segment, list[str]]:
+def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[SharedMemorySegment, list[str]]:
     """Find or create shared memory that holds most of the given parameters. Return it and the names that it holds."""
     signature = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
     key, total = sha256(repr(signature).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
     with _lock_marker_folder() as folder:
         for segment in _list_segments(key, frozen, folder):
-            names = segment.find_equal(frozen)
+            names = segment.find_equal_parameters(frozen)
             if (
                 2 * sum(frozen[name].nbytes for name in names) > total
             ):  # Otherwise it is another model with these shapes.
                 break
         else:
-            segment, names = Segment(_write_file(key, frozen), key, frozen), [*frozen]
+            segment, names = SharedMemorySegment(_write_file(key, frozen), key, frozen), [*frozen]
         if folder is not None and segment not in _segments:
-            segment.publish(folder)
+            segment.write_marker_file(folder)
         _segments.add(segment)
     return segment, names
 
 
-def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[Segment]:
+def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[SharedMemorySegment]:
     """Yield the shared memory segments that may fit a model: this process's first, then those of other processes."""
     yield from [segment for segment in _segments if segment.key == key]
     for marker in [] if folder is None else sorted(folder.glob("*.*.*")):
@@ -172,7 +174,7 @@ def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) 
             if not os.path.exists(path) or not os.readlink(path).startswith(f"/memfd:fedsim-frozen-{marker_key}"):
                 marker.unlink()  # Its process was killed.
             elif marker_key == key and process != str(os.getpid()):
-                yield Segment(os.open(path, os.O_RDONLY | os.O_CLOEXEC), key, frozen)
+                yield SharedMemorySegment(os.open(path, os.O_RDONLY | os.O_CLOEXEC), key, frozen)
 
 
 def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.plugins.randomness import borrowed_generators
+from fedsim.plugins.randomness import restoring_global_generators
 
 CPU = torch.device("cpu")
 
@@ -22,8 +22,8 @@ CPU = torch.device("cpu")
 @contextmanager
 def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
     """Restore the global random generators of Python, NumPy and PyTorch at the end of a `with` block."""
-    with borrowed_generators():
-        others = _list_torch_generators(device)[1:]  # `borrowed_generators` restores the CPU generator.
+    with restoring_global_generators():
+        others = _list_torch_generators(device)[1:]  # `restoring_global_generators` restores the CPU generator.
         states = [generator.get_state() for generator in others]
         try:
             yield

@@ -9,7 +9,7 @@ from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
-from fedsim.models.modules.attributes import STANDARD
+from fedsim.models.modules.attributes import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import locate_definition
@@ -49,7 +49,7 @@ def hash_attributes(module: nn.Module) -> dict[str, bytes]:
     known = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
     hashes: dict[str, bytes] = {}
     for path, part in module.named_modules():
-        attributes = {name: value for name, value in vars(part).items() if name not in STANDARD}
+        attributes = {name: value for name, value in vars(part).items() if name not in BUILTIN_MODULE_ATTRIBUTES}
         hashes |= {
             f"self.{path}{path and '.'}{name}": digest for name, digest in fingerprint_state(attributes, known).items()
         }
@@ -71,7 +71,7 @@ def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:
     ------
     ScenarioError : the loss changed its state. The message names the changed attributes.
     """
-    if changed := " and ".join(find_changed_names(before, loss.remembered())):
+    if changed := " and ".join(find_changed_names(before, loss.hash_internal_state())):
         raise ScenarioError(
             f"task.loss: {loss.kind} changes {changed} with every batch, and other workers would not see the change; "
             "use a loss that keeps no state"

@@ -11,14 +11,16 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 
-def call_with(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
+def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
     """Return `module(x)` computed with other parameter values, named as in `named_parameters()`.
 
     `torch.func.functional_call` alone swaps the parameters of a layer once for each name of the layer, and then
     restores the wrong ones. This function replaces each parameter once, so the module is unchanged afterwards.
     """
     if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
-        return call_with(nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x)
+        return call_with_parameters(
+            nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x
+        )
     replacements = {id(value): parameters[name] for name, value in module.named_parameters() if name in parameters}
     slots = {
         f"{path}.{key}" if path else key: replacements[id(value)]

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 
 @contextmanager
-def restoring_module(module: nn.Module) -> Iterator[None]:
+def restoring_module_tensors(module: nn.Module) -> Iterator[None]:
     """Restore the trainable parameters and the buffers of a module at the end of a `with` block.
 
     A forward pass may change a tensor in place, assign to `weight.data`, or replace a buffer. All three are undone.

@@ -17,28 +17,32 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.factors import ADAPTER, factor_suffix
-from fedsim.models.lora.layers import adapted_layers, merge_adapters
+from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, get_factor_suffix
+from fedsim.models.lora.layers import iterate_adapted_layers, merge_adapters
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 _PEFT_TASKS = {"sequence_classification": "SEQ_CLS", "causal_lm": "CAUSAL_LM"}
 
 
-def fits_in_adapter(config: Model, module: nn.Module) -> bool:
+def can_export_as_adapter(config: Model, module: nn.Module) -> bool:
     """Return whether a LoRA-trained model can be exported as a peft adapter without losing trained parameters."""
-    if isinstance(config, HuggingFace) and config.start_file is not None:  # The base is not the one at `model.path`.
+    if (
+        isinstance(config, HuggingFace) and config.initial_weights_source is not None
+    ):  # The base is not the one at `model.path`.
         return False
     # peft loads a trained layer into a copy, so a layer that is tied to it would keep its pretrained values.
     saved = tuple(f"{name}." for name in _find_fully_trained_layers(config, module))
     trained = (name for name, value in module.named_parameters(remove_duplicate=False) if value.requires_grad)
-    return all(name.startswith(saved) or name.endswith((factor_suffix("A"), factor_suffix("B"))) for name in trained)
+    return all(
+        name.startswith(saved) or name.endswith((get_factor_suffix("A"), get_factor_suffix("B"))) for name in trained
+    )
 
 
 def _find_fully_trained_layers(config: Model, module: nn.Module) -> set[str]:
     """Return the names of the layers, such as a classifier head, that are trained in full beside the LoRA adapters."""
     lora = find_lora(config)
     assert lora is not None, "only a model with `lora` has an adapter"
-    patterns = [*config.find_head(module), *lora.train]
+    patterns = [*config.find_head_modules(module), *lora.train]
     return {
         name for name, _ in module.named_modules() if any(f".{name}".endswith(f".{pattern}") for pattern in patterns)
     }
@@ -55,28 +59,28 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
     folder : an existing folder.
     """
     layers = _find_fully_trained_layers(config, module)
-    factors = [f"{name}.lora_{factor}." for name, _ in adapted_layers(module) for factor in "AB"]
+    factors = [f"{name}.lora_{factor}." for name, _ in iterate_adapted_layers(module) for factor in "AB"]
     prefixes = (*factors, *(f"{name}." for name in layers))
     tensors = {
-        f"base_model.model.{name.replace(f'.{ADAPTER}.', '.') if name.startswith(tuple(factors)) else name}": (
+        f"base_model.model.{name.replace(f'.{PEFT_ADAPTER_NAME}.', '.') if name.startswith(tuple(factors)) else name}": (
             torch.from_numpy(np.array(trained[name])) if name in trained else value.detach().cpu().clone()
         )
         for name, value in module.state_dict().items()
         if name.startswith(prefixes)
     }
     save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
-    settings = deepcopy(vars(module)["peft_config"][ADAPTER])
+    settings = deepcopy(vars(module)["peft_config"][PEFT_ADAPTER_NAME])
     settings.modules_to_save, settings.inference_mode = sorted(layers) or None, True
     for key in ("target_modules", "exclude_modules"):  # peft keeps sets, whose order differs between processes.
         setattr(settings, key, sorted(getattr(settings, key) or ()) or None)
     if isinstance(config, HuggingFace):
-        snapshot = config.locate()
+        snapshot = config.locate_files()
         settings.base_model_name_or_path = config.path if snapshot.commit else str(snapshot.folder)
         settings.revision, settings.task_type = snapshot.commit, _PEFT_TASKS.get(config.head)
     settings.save_pretrained(str(folder))
 
 
-def write_merged(config: Model, module: nn.Module, trained: Arrays, classes: Sequence[str], folder: Path) -> None:
+def write_merged_model(config: Model, module: nn.Module, trained: Arrays, classes: Sequence[str], folder: Path) -> None:
     """Export the whole trained model in float32, with any LoRA adapters merged into its weights.
 
     A Hugging Face model is written with `save_pretrained`, together with its tokenizer or image processor. Any other

@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import place_of
+from fedsim.core.config.inputs import resolve_path
 
 _SETTINGS_PATTERNS = ("*.json", "*.txt", "*.model", "*.jinja", "*.tiktoken")
 """The name patterns of a model's files for its configuration, its tokenizer and its image processor."""
@@ -20,7 +20,7 @@ _WEIGHTS_PATTERNS = ("model*.safetensors", "pytorch_model*.bin")
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class ModelFiles:
     """The location of a pretrained model's files on this machine.
 
     Attributes
@@ -41,7 +41,10 @@ class Snapshot:
 def is_folder_path(path: str, folder: str) -> bool:
     """Return whether `model.path` means a folder. Otherwise it is a name on the hub, such as `owner/model`."""
     return (
-        path.startswith((".", "/", "~")) or path.endswith("/") or path.count("/") > 1 or place_of(path, folder).exists()
+        path.startswith((".", "/", "~"))
+        or path.endswith("/")
+        or path.count("/") > 1
+        or resolve_path(path, folder).exists()
     )
 
 
@@ -58,7 +61,7 @@ def check_model_folder(directory: Path) -> Iterator[str]:
         yield f"{directory} has no weights (model.safetensors or pytorch_model.bin)"
 
 
-def find_snapshot(path: str, folder: str, revision: str | None, *, with_code: bool) -> Snapshot:
+def find_model_files(path: str, folder: str, revision: str | None, *, with_code: bool) -> ModelFiles:
     """Locate the files of a pretrained model. A model on the hub is downloaded into the Hugging Face cache.
 
     Parameters
@@ -73,14 +76,14 @@ def find_snapshot(path: str, folder: str, revision: str | None, *, with_code: bo
     """
     if not is_folder_path(path, folder):
         return _download(path, revision, with_code)
-    directory = place_of(path, folder).absolute()
+    directory = resolve_path(path, folder).absolute()
     for problem in check_model_folder(directory):
         raise ScenarioError(f"model.path: {problem}")
-    return Snapshot(directory)
+    return ModelFiles(directory)
 
 
 @cache  # All runs of a study use the same commit, and the hub is asked once.
-def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
+def _download(name: str, revision: str | None, with_code: bool) -> ModelFiles:
     from huggingface_hub import snapshot_download, try_to_load_from_cache
     from huggingface_hub.errors import RevisionNotFoundError
 
@@ -106,7 +109,7 @@ def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
     for problem in check_model_folder(directory):
         raise ScenarioError(f"model.path: {name} is not a model of the transformers library: {problem}")
     files = (file.name for file in directory.iterdir() if any(fnmatch(file.name, pattern) for pattern in patterns))
-    return Snapshot(directory, directory.name, tuple(sorted(files)))
+    return ModelFiles(directory, directory.name, tuple(sorted(files)))
 
 
 @contextmanager

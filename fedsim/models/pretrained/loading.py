@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from transformers.utils import logging as library_logging
 
 from fedsim.core import ScenarioError
-from fedsim.models.modules.frozen_memory import SMALLEST_TENSOR
+from fedsim.models.modules.frozen_memory import MIN_SHARED_TENSOR_BYTES
 from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import is_allocation_error
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from transformers import BaseImageProcessor, PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
     from fedsim.models.lora import Lora
-    from fedsim.models.pretrained.files import Snapshot
+    from fedsim.models.pretrained.files import ModelFiles
 
-HEAD = "_fedsim_head"
+HEAD_NAMES_ATTRIBUTE = "_fedsim_head"
 """The name of the attribute in which a loaded model lists the layers of its task head."""
 _HEAD_CLASSES = {
     "sequence_classification": ("AutoModelForSequenceClassification", "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING"),
@@ -58,7 +58,7 @@ class PretrainedOptions(Protocol):
     @property
     def needs_float32(self) -> bool: ...  # noqa: D102
 
-    def locate(self) -> Snapshot: ...  # noqa: D102
+    def locate_files(self) -> ModelFiles: ...  # noqa: D102
 
 
 def load_config(model: PretrainedOptions) -> PreTrainedConfig:
@@ -119,7 +119,7 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
     if hasattr(module.config, "use_cache"):
         module.config.use_cache = False  # The cache of keys and values only helps generation.
     head = _find_head(model, module, {*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])})
-    setattr(module, HEAD, head)
+    setattr(module, HEAD_NAMES_ATTRIBUTE, head)
     if model.train == "head":
         module.requires_grad_(False)
     for layer in map(module.get_submodule, head):
@@ -127,7 +127,7 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
         layer.register_forward_pre_hook(_cast_to_float32)
     for weight in module.parameters():
         # The weights are views of the mapped file. It is unmapped once `share_frozen` has replaced the large ones.
-        if weight.nbytes < SMALLEST_TENSOR or (weight.requires_grad and model.lora is None):
+        if weight.nbytes < MIN_SHARED_TENSOR_BYTES or (weight.requires_grad and model.lora is None):
             weight.data = weight.data.clone()
     if model.head == "image_classification":
         channels = getattr(config, "num_channels", 3)
@@ -152,7 +152,7 @@ def silence_transformers() -> Iterator[None]:
 
 def _load_pretrained(model: PretrainedOptions, loader: str, what: str, **options: Any) -> Any:
     """Load a model, tokenizer or configuration with one of the Auto classes of transformers, and explain any error."""
-    folder = model.locate().folder
+    folder = model.locate_files().folder
     try:
         with silence_transformers():
             # An explicit False also keeps transformers from asking on the terminal.

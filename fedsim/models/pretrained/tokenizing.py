@@ -25,19 +25,19 @@ _POSITIONS_AFTER_PADDING = frozenset(
 
 
 @dataclass(frozen=True)
-class Tokens:
+class TokenizedRows:
     """The token ids and the targets of some texts, without padding.
 
     Attributes
     ----------
     ids : the input ids of each row.
     targets : for a language model, the token that follows each input, or -100 where it does not count.
-    num_cut : the number of rows that were longer than the limit.
+    num_truncated : the number of rows that were longer than the limit.
     """
 
     ids: list[list[int]]
     targets: list[list[int]] | None
-    num_cut: int
+    num_truncated: int
 
 
 class TextEncoder:
@@ -59,20 +59,20 @@ class TextEncoder:
         end = self._tokenizer.eos_token_id
         self._end: list[int] = [] if end is None else [end]
 
-    def encode_inputs(self, texts: Sequence[str]) -> Tokens:
+    def encode_inputs(self, texts: Sequence[str]) -> TokenizedRows:
         """Tokenize the inputs of a classifier. A long text is truncated at its end, but keeps its special tokens."""
         ids = self._tokenize(texts)
         long = [index for index, row in enumerate(ids) if len(row) > self.max_length]
         for index in long:
             ids[index] = self._tokenizer(texts[index], truncation=True, max_length=self.max_length)["input_ids"]
-        return Tokens(ids, None, len(long))
+        return TokenizedRows(ids, None, len(long))
 
-    def encode_documents(self, texts: Sequence[str]) -> Tokens:
+    def encode_documents(self, texts: Sequence[str]) -> TokenizedRows:
         """Tokenize texts for next-token prediction. Each gets an end-of-sequence token, and no token is masked."""
         rows = [self._remove_end_token(row) + self._end for row in self._tokenize(texts)]
         return self._join_pairs([[] for _ in rows], rows)
 
-    def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> Tokens:
+    def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> TokenizedRows:
         """Tokenize prompts followed by their responses. Only the tokens of a response count in the loss."""
         if not self._uses_chat_template:
             endings = [row + self._end for row in self._tokenize(responses, special_tokens=False)]
@@ -93,9 +93,10 @@ class TextEncoder:
             start
         ) else f"{response}{self._tokenizer.eos_token or ''}"
 
-    def _join_pairs(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> Tokens:
+    def _join_pairs(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> TokenizedRows:
         pairs = [
-            cut_pair(prompt, response, self.max_length) for prompt, response in zip(prompts, responses, strict=True)
+            truncate_prompt_and_response(prompt, response, self.max_length)
+            for prompt, response in zip(prompts, responses, strict=True)
         ]
         labels = ([IGNORE_INDEX] * len(prompt) + response for prompt, response in pairs)
         num_cut = sum(
@@ -103,7 +104,7 @@ class TextEncoder:
             for prompt_ids, response_ids in zip(prompts, responses, strict=True)
         )
         # transformers shifts the labels inside its loss. fedsim's targets are already the next tokens.
-        return Tokens(
+        return TokenizedRows(
             [prompt + response for prompt, response in pairs], [[*row[1:], IGNORE_INDEX] for row in labels], num_cut
         )
 
@@ -127,12 +128,12 @@ def _count_token_positions(config: PreTrainedConfig) -> int:
     return positions
 
 
-def cut_pair(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
+def truncate_prompt_and_response(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
     """Truncate a prompt and its response to `limit` tokens in total: the prompt at its start, the response at its end.
 
     The prompt is cut only as far as is needed to leave half of the limit to the response.
 
-    >>> cut_pair([1], [5, 6, 7, 8], 4), cut_pair([1, 2, 3, 4], [5, 6, 7], 4), cut_pair([1, 2, 3, 4], [5], 4)
+    >>> truncate_prompt_and_response([1], [5, 6, 7, 8], 4), truncate_prompt_and_response([1, 2, 3, 4], [5, 6, 7], 4), truncate_prompt_and_response([1, 2, 3, 4], [5], 4)
     (([1], [5, 6, 7]), ([3, 4], [5, 6]), ([2, 3, 4], [5]))
     """
     response = response[: max(limit - len(prompt), limit // 2)]

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from functools import cache
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.schedule import AnySchedule, Schedule
 
 
 @cache
-def catalogue() -> dict[str, type[Schedule]]:
+def get_catalog() -> dict[str, type[Schedule]]:
     """Return the classes of the learning rate schedules, by their names in `schedule: {kind: ...}`.
 
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['constant', 'cosine', 'inverse_sqrt', 'linear', 'power', 'step']
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
-__all__ = ["AnySchedule", "Schedule", "catalogue"]
+__all__ = ["AnySchedule", "Schedule", "get_catalog"]

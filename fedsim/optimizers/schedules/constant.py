@@ -12,12 +12,12 @@ from fedsim.core.schedule import Schedule
 class Constant(Schedule):
     """Keep the learning rate constant.
 
-    >>> Constant().rate(0.5, 10)
+    >>> Constant().get_lr(0.5, 10)
     0.5
     """
 
     kind: Literal["constant"] = "constant"
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the initial learning rate in every round."""
-        return first
+        return initial_lr

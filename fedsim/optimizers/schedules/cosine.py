@@ -20,7 +20,7 @@ class Cosine(Schedule):
     Loshchilov and Hutter, "SGDR: stochastic gradient descent with warm restarts", ICLR 2017, eq. 5, without restarts.
     It equals PyTorch's CosineAnnealingLR with T_max = rounds and eta_min = min, but stays constant after T_max.
 
-    >>> [round(Cosine(rounds=2, min=0.25).rate(0.75, count), 12) for count in (1, 2, 3, 4)]
+    >>> [round(Cosine(rounds=2, min=0.25).get_lr(0.75, count), 12) for count in (1, 2, 3, 4)]
     [0.75, 0.5, 0.25, 0.25]
     """
 
@@ -30,8 +30,8 @@ class Cosine(Schedule):
     min: Annotated[float, Ge(0)] = 0.0
     """The final learning rate, as an absolute value."""
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the cosine-decayed learning rate of round `count`, or `min` once the decay has ended."""
         if count > self.rounds:  # the cosine would rise again
             return self.min
-        return self.min + (first - self.min) * (1 + cos(pi * (count - 1) / self.rounds)) / 2
+        return self.min + (initial_lr - self.min) * (1 + cos(pi * (count - 1) / self.rounds)) / 2

@@ -17,7 +17,7 @@ class InverseSqrt(Schedule):
 
     The rate starts at lr and reaches half of that in round 4 + 3 offset.
 
-    >>> InverseSqrt(offset=2).rate(0.5, 1), InverseSqrt(offset=2).rate(0.5, 10)
+    >>> InverseSqrt(offset=2).get_lr(0.5, 1), InverseSqrt(offset=2).get_lr(0.5, 10)
     (0.5, 0.25)
     """
 
@@ -25,6 +25,6 @@ class InverseSqrt(Schedule):
     offset: Annotated[float, Ge(0)] = 0.0
     """Added to the round number; a larger offset slows the decay."""
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the initial learning rate times sqrt((1 + offset) / (count + offset)) for round `count`."""
-        return first * sqrt((1 + self.offset) / (count + self.offset))
+        return initial_lr * sqrt((1 + self.offset) / (count + self.offset))

@@ -17,7 +17,7 @@ class Linear(Schedule):
     The rate in round r is lr + (min - lr) (r - 1) / rounds, and then stays at `min`. It equals PyTorch's LinearLR with
     start_factor = 1, end_factor = min / lr and total_iters = rounds.
 
-    >>> [Linear(rounds=2, min=0.25).rate(0.75, count) for count in (1, 2, 3, 4)]
+    >>> [Linear(rounds=2, min=0.25).get_lr(0.75, count) for count in (1, 2, 3, 4)]
     [0.75, 0.5, 0.25, 0.25]
     """
 
@@ -27,8 +27,8 @@ class Linear(Schedule):
     min: Annotated[float, Ge(0)] = 0.0
     """The final learning rate, as an absolute value."""
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the linearly decayed learning rate of round `count`, or `min` once the decay has ended."""
         if count > self.rounds:  # the line would continue past `min`
             return self.min
-        return first + (self.min - first) * ((count - 1) / self.rounds)
+        return initial_lr + (self.min - initial_lr) * ((count - 1) / self.rounds)

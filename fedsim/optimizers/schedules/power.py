@@ -14,7 +14,7 @@ from fedsim.core.schedule import Schedule
 class Power(Schedule):
     """Power-law decay: lr * r**(-exponent) in round r. An exponent of 1 gives the Robbins-Monro rate lr / r.
 
-    >>> [Power(exponent=2.0).rate(0.5, count) for count in (1, 2, 4)]
+    >>> [Power(exponent=2.0).get_lr(0.5, count) for count in (1, 2, 4)]
     [0.5, 0.125, 0.03125]
     """
 
@@ -22,6 +22,6 @@ class Power(Schedule):
     exponent: Annotated[float, Ge(0)] = 1.0
     """The decay exponent; 0 keeps the rate constant."""
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the initial learning rate times count**(-exponent) for round `count`."""
-        return float(first * count**-self.exponent)
+        return float(initial_lr * count**-self.exponent)

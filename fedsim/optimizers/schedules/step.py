@@ -14,7 +14,7 @@ from fedsim.core.schedule import Schedule
 class Step(Schedule):
     """Step decay: lr * factor**floor((r - 1) / every) in round r, like PyTorch's StepLR.
 
-    >>> [Step(every=2, factor=0.5).rate(0.8, round) for round in (1, 2, 3, 4, 5)]
+    >>> [Step(every=2, factor=0.5).get_lr(0.8, round) for round in (1, 2, 3, 4, 5)]
     [0.8, 0.8, 0.4, 0.4, 0.2]
     """
 
@@ -24,6 +24,6 @@ class Step(Schedule):
     factor: Annotated[float, Gt(0)] = 0.1
     """The factor by which the rate is multiplied at each change."""
 
-    def rate(self, first: float, count: int) -> float:
+    def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the learning rate of round `count`, which is multiplied by `factor` after every `every` rounds."""
-        return first * self.factor ** ((count - 1) // self.every)
+        return initial_lr * self.factor ** ((count - 1) // self.every)

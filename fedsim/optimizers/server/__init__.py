@@ -11,20 +11,20 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover
-from fedsim.core.server_optimizer import Moments, Server, ServerOptimizer, Transform
+from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.server_optimizer import Moments, ServerOptimizer, ServerStepInfo, UpdateTransform
 from fedsim.optimizers.server.adam import Adam
 from fedsim.optimizers.server.momentum import Momentum
 
 
 @cache
-def catalogue() -> dict[str, type[Any]]:
+def get_catalog() -> dict[str, type[Any]]:
     """Return the classes of the server optimizers, by their names in `server_optimizer: {kind: ...}`.
 
-    >>> catalogue()["adam"] is Adam
+    >>> get_catalog()["adam"] is Adam
     True
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
-__all__ = ["Adam", "Moments", "Momentum", "Server", "ServerOptimizer", "Transform", "catalogue"]
+__all__ = ["Adam", "Moments", "Momentum", "ServerOptimizer", "ServerStepInfo", "UpdateTransform", "get_catalog"]

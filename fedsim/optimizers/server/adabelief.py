@@ -18,14 +18,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdaBelief(Transform):
+class AdaBelief(UpdateTransform):
     """AdaBelief: divide the mean update by its standard deviation, with bias correction (Zhuang et al. 2020).
 
-    >>> transform, server = AdaBelief(beta1=0.5, beta2=0.0, eps=1.0), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = AdaBelief(beta1=0.5, beta2=0.0, eps=1.0), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> transform.apply(transform.init(server.params), np.array([2.0]), server)[1].round(6).tolist()
     [0.828427]
     """
@@ -42,7 +42,7 @@ class AdaBelief(Transform):
         """Return AdaBelief's initial state: both moment estimates are zero."""
         return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:
+    def apply(self, state: CountedMoments, update: Vector, server: ServerStepInfo) -> tuple[CountedMoments, Vector]:
         """Divide the bias-corrected first moment by the square root of the bias-corrected second moment."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m

@@ -18,14 +18,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Adagrad(Transform):
+class Adagrad(UpdateTransform):
     """FedAdagrad: divide the update by the square root of the sum of all squared updates (Reddi et al. 2021).
 
-    >>> transform, server = Adagrad(tau=1.0), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = Adagrad(tau=1.0), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([3.0]), server)
     >>> update.tolist(), transform.apply(state, np.array([4.0]), server)[1].round(6).tolist()
     ([0.75], [0.666667])
@@ -43,7 +43,7 @@ class Adagrad(Transform):
         """Return FedAdagrad's initial state: zero momentum, and the sum of squared updates at `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
-    def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
         """Update the momentum and the sum of squared updates, and divide the momentum by the root of that sum."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = state.second + update**2  # u

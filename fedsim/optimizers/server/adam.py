@@ -22,15 +22,15 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.plain import LATER
-from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform, Vector
+from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Adam(Transform):
+class Adam(UpdateTransform):
     """FedAdam: apply Adam without bias correction to the aggregated update (Reddi et al. 2021).
 
-    >>> transform, server = Adam(beta1=0.0, beta2=0.0, tau=1.0), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = Adam(beta1=0.0, beta2=0.0, tau=1.0), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> transform.apply(transform.init(server.params), np.array([3.0]), server)[1].tolist()
     [0.75]
     """
@@ -42,7 +42,7 @@ class Adam(Transform):
     """The decay rate of the moving average of squared updates."""
     tau: Annotated[float, Gt(0)] = 1e-3
     """Added to the square root of the second moment. A smaller value makes the optimizer more adaptive."""
-    initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
+    initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters | int) -> Moments:
@@ -50,7 +50,7 @@ class Adam(Transform):
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.full(size, self.initial))
 
-    def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
         """Update Adam's two moment estimates, and return the first divided by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.second + (1 - self.beta2) * update**2  # u

@@ -24,23 +24,23 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True)
-class Period:
+class AmplifyState:
     """The model's parameters at the start of the current amplification period."""
 
     origin: Parameters
 
 
 @dataclass(frozen=True, kw_only=True)
-class Amplify(Transform):
+class Amplify(UpdateTransform):
     """Multiply the model's total change over each period by a factor (Wang & Ji 2022).
 
     >>> transform, x = Amplify(period=2, factor=3.0), np.zeros(1, np.float32)
-    >>> state, update = transform.apply(transform.init(x), np.array([1.0]), Server(1, x))
-    >>> update.tolist(), transform.apply(state, np.array([1.0]), Server(2, x + 1))[1].tolist()
+    >>> state, update = transform.apply(transform.init(x), np.array([1.0]), ServerStepInfo(1, x))
+    >>> update.tolist(), transform.apply(state, np.array([1.0]), ServerStepInfo(2, x + 1))[1].tolist()
     ([1.0], [5.0])
     """
 
@@ -50,23 +50,23 @@ class Amplify(Transform):
     factor: Annotated[float, Ge(1)]
     """The amplification factor; 1 has no effect."""
 
-    def init(self, params: Parameters) -> Period:
+    def init(self, params: Parameters) -> AmplifyState:
         """Record the initial parameters as the start of the first amplification period."""
-        return Period(params)
+        return AmplifyState(params)
 
-    def _begin_period(self, state: Period, server: Server) -> Period:
-        return Period(server.params) if (server.round - 1) % self.period == 0 else state
+    def _begin_period(self, state: AmplifyState, server: ServerStepInfo) -> AmplifyState:
+        return AmplifyState(server.params) if (server.round - 1) % self.period == 0 else state
 
-    def apply(self, state: Period, update: Vector, server: Server) -> tuple[Period, Vector]:
+    def apply(self, state: AmplifyState, update: Vector, server: ServerStepInfo) -> tuple[AmplifyState, Vector]:
         """Return the update unchanged, or add the amplified change of the whole period if this round ends one."""
         state = self._begin_period(state, server)
-        if server.round % self.period or server.rate == 0:  # also avoids dividing by a rate of 0
+        if server.round % self.period or server.lr == 0:  # also avoids dividing by a rate of 0
             return state, update
         change = server.params.astype(np.float64) - state.origin
         # The server multiplies by the rate again, which gives x_0 + factor (x + rate v - x_0).
-        return state, self.factor * update + (self.factor - 1) * change / server.rate
+        return state, self.factor * update + (self.factor - 1) * change / server.lr
 
-    def rest(self, state: Period, server: Server) -> tuple[Period, Vector | None]:
+    def apply_without_update(self, state: AmplifyState, server: ServerStepInfo) -> tuple[AmplifyState, Vector | None]:
         """Handle a round without an update: amplify if it ends a period in which the model changed."""
         state = self._begin_period(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):

@@ -23,11 +23,11 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True)
-class HyperState:
+class FedHyperState:
     """FedHyper-G's factor on the server learning rate, and the previous aggregated update (at first zeros)."""
 
     rate: float
@@ -35,10 +35,10 @@ class HyperState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedHyper(Transform):
+class FedHyper(UpdateTransform):
     """FedHyper-G: raise the server's learning rate while successive updates agree (Wang et al. 2024).
 
-    >>> transform, server = FedHyper(bound=3.0), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = FedHyper(bound=3.0), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([2.0]), server)
     >>> update.tolist(), transform.apply(state, np.array([0.5]), server)[1].tolist()
     ([2.0], [1.0])
@@ -48,12 +48,12 @@ class FedHyper(Transform):
     bound: Annotated[float, Ge(1)] = 3.0
     """The learning rate factor stays between 1/bound and bound; 1 has no effect."""
 
-    def init(self, params: Parameters) -> HyperState:
+    def init(self, params: Parameters) -> FedHyperState:
         """Return the initial state, with a learning rate factor of 1 and no previous update."""
-        return HyperState(1.0, np.zeros(len(params)))
+        return FedHyperState(1.0, np.zeros(len(params)))
 
-    def apply(self, state: HyperState, update: Vector, server: Server) -> tuple[HyperState, Vector]:
+    def apply(self, state: FedHyperState, update: Vector, server: ServerStepInfo) -> tuple[FedHyperState, Vector]:
         """Add the inner product of this update and the previous one to the learning rate factor, and apply it."""
         agreement = np.sum(update * state.last)  # the rounding of @ depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
-        return HyperState(rate, update), rate * update
+        return FedHyperState(rate, update), rate * update

@@ -23,14 +23,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Lamb(Transform):
+class Lamb(UpdateTransform):
     """LAMB: scale Adam's bias-corrected direction to the norm of each tensor (You et al. 2020).
 
-    >>> transform, server = Lamb(beta1=0.0, beta2=0.0, eps=1.0), Server(1, np.array([3.0, 4.0], np.float32))
+    >>> transform, server = Lamb(beta1=0.0, beta2=0.0, eps=1.0), ServerStepInfo(1, np.array([3.0, 4.0], np.float32))
     >>> transform.apply(transform.init(server.params), np.array([1.0, 0.0]), server)[1].tolist()
     [5.0, 0.0]
     """
@@ -49,7 +49,7 @@ class Lamb(Transform):
         """Return LAMB's initial state: both moment estimates are zero."""
         return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:
+    def apply(self, state: CountedMoments, update: Vector, server: ServerStepInfo) -> tuple[CountedMoments, Vector]:
         """Compute Adam's direction and scale it to the norm of each tensor."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m

@@ -17,14 +17,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Lt
 
-from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Momentum(Transform):
+class Momentum(UpdateTransform):
     """FedAvgM: apply heavy-ball momentum to the aggregated update (Hsu et al. 2019).
 
-    >>> transform, server = Momentum(momentum=0.5), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = Momentum(momentum=0.5), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([4.0]), server)
     >>> transform.apply(state, np.array([0.0]), server)[1].tolist()
     [2.0]
@@ -39,7 +39,7 @@ class Momentum(Transform):
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.zeros(0))
 
-    def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
         """Decay the momentum buffer, add the update to it, and return the buffer as the new update."""
         first = self.momentum * state.first + update
         return Moments(first, state.second), first

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.server_optimizer import Server, Transform, Vector
+from fedsim.core.server_optimizer import ServerStepInfo, UpdateTransform, Vector
 from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
@@ -18,11 +18,11 @@ WRAPPED_METHODS = ("init", "rest")
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
-    cls = check_subclass(extension_point, plugin_ref, Transform, "a server optimizer must define init and apply")
+    cls = check_subclass(extension_point, plugin_ref, UpdateTransform, "a server optimizer must define init and apply")
     apply = wrap_user_method(cls.apply, str(plugin_ref.text))
 
     @wraps(cls.apply)
-    def checked_apply(self: Transform, state: Any, update: Vector, server: Server) -> Any:
+    def checked_apply(self: UpdateTransform, state: Any, update: Vector, server: ServerStepInfo) -> Any:
         result = apply(self, state, update, server)
         if not isinstance(result, tuple) or len(result) != 2 or np.shape(result[1]) != np.shape(update):
             text = f"apply must return (state, update), where the update has shape {np.shape(update)}"
@@ -30,7 +30,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return result
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", cls, methods={"apply": checked_apply}, guard=WRAPPED_METHODS
+        extension_point, plugin_ref, "kind", cls, methods={"apply": checked_apply}, wrapped_methods=WRAPPED_METHODS
     )
 
 

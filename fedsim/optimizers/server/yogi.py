@@ -18,14 +18,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
-class Yogi(Transform):
+class Yogi(UpdateTransform):
     """FedYogi: like FedAdam, but with an additive update of the second moment (Reddi et al. 2021).
 
-    >>> transform, server = Yogi(beta1=0.0, beta2=0.0, tau=1.0), Server(1, np.zeros(1, np.float32))
+    >>> transform, server = Yogi(beta1=0.0, beta2=0.0, tau=1.0), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([3.0]), server)
     >>> update.tolist(), transform.apply(state, np.array([1.0]), server)[0].second.tolist()
     ([0.75], [8.0])
@@ -45,7 +45,7 @@ class Yogi(Transform):
         """Return FedYogi's initial state: a first moment of zero, and a second moment of `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
-    def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
         """Update Yogi's two moment estimates, and return the first divided by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         square = update**2

@@ -8,12 +8,12 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core import ScenarioError, World
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.core.config.tagged import Tagged
 from fedsim.participation.buffered.file import read_arrivals
 
-Count = Annotated[int, Ge(0)]
+NonNegativeInt = Annotated[int, Ge(0)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +37,7 @@ class BufferedServer:
     given, the default is the largest number of updates in one of its steps."""
     concurrency: Annotated[int, Ge(1)] | None = None
     """The maximum number of clients that train at the same time. The default is all clients."""
-    max_staleness: Count | None = None
+    max_staleness: NonNegativeInt | None = None
     """Drop an update if the server has taken more than this many steps since the client received its model."""
     round_s: Annotated[float, Gt(0)] = 1.0
     """How often client availability is sampled again, in simulated seconds. This is the length of one round of the
@@ -45,7 +45,7 @@ class BufferedServer:
     refill: Literal["arrival", "step"] = "arrival"
     """When the server replaces a client that has sent its update: immediately (`arrival`), or after the next server
     step (`step`)."""
-    arrivals: Annotated[tuple[tuple[tuple[Count, Count], ...], ...], MinLen(1)] | None = None
+    arrivals: Annotated[tuple[tuple[tuple[NonNegativeInt, NonNegativeInt], ...], ...], MinLen(1)] | None = None
     """A fixed list of the updates that arrive. For each server step, list the pairs [client, model version that the
     client trained from]. The initial model is version 0."""
     file: InputPath | None = None
@@ -57,7 +57,7 @@ class BufferedServer:
         """Whether client arrivals are simulated from device speeds and availability, and not replayed."""
         return self.arrivals is None and self.file is None
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for server options that are invalid regardless of the number of clients."""
         if self.arrivals is not None and self.file is not None:
             yield "file", "cannot be combined with `arrivals`; remove one of them"
@@ -74,7 +74,7 @@ class BufferedServer:
             text = f"a buffer of {self.buffer or 1} never fills, because no step of `arrivals` lists more than"
             yield "buffer", f"{text} {largest} updates"
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for server options that conflict with the client count, or an invalid file."""
         num_clients = world.num_clients
         if self.is_simulated and (self.concurrency or 0) > num_clients:
@@ -93,7 +93,7 @@ class BufferedServer:
                     yield f"arrivals.{step}.{index}", text
         if self.file is not None:
             try:
-                read_arrivals(place_of(self.file, world.folder), num_clients)
+                read_arrivals(resolve_path(self.file, world.folder), num_clients)
             except ScenarioError as error:
                 yield "file", str(error)
 

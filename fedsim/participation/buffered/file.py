@@ -24,13 +24,13 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.participation.buffered.jobs import LOSSES, ArrivalSchedule, Job, ServerStep, hash_arrivals
+from fedsim.participation.buffered.jobs import DROP_REASONS, ArrivalSchedule, Job, ServerStep, hash_arrivals
 from fedsim.participation.buffered.recorded import RecordedSchedule
 from fedsim.participation.schedules.file import write_arrays
 
 ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")
 COLUMNS = (*Job._fields, "step", "used")
-TIMES = ("start_s", "end_s", "step_s")
+TIME_COLUMNS = ("start_s", "end_s", "step_s")
 
 
 def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
@@ -41,9 +41,9 @@ def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> 
     rows.sort(key=lambda row: row[1])
     finished = {job.number for job, _, _ in rows}
     rows += [(job, 0, 0) for step in steps for job in step.dispatched if job.number not in finished]
-    table = [(*job[:-1], LOSSES.index(job.loss), step, used) for job, step, used in rows]
+    table = [(*job[:-1], DROP_REASONS.index(job.loss), step, used) for job, step, used in rows]
     arrays: dict[str, Any] = {
-        name: np.array([row[column] for row in table], np.float64 if name in TIMES else np.int64)
+        name: np.array([row[column] for row in table], np.float64 if name in TIME_COLUMNS else np.int64)
         for column, name in enumerate(COLUMNS)
     }
     digest = hash_arrivals(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
@@ -58,7 +58,7 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
         with zipfile.ZipFile(path) as archive:
             names = [name.removesuffix(".npy") for name in archive.namelist()]
             arrays = {name: np.lib.format.read_array(archive.open(f"{name}.npy"), allow_pickle=False) for name in names}
-        ARRIVALS_FORMAT.check(int(arrays.get(KEY, 1)), path)
+        ARRIVALS_FORMAT.check_version(int(arrays.get(KEY, 1)), path)
         if "matrix" in arrays:
             raise ScenarioError(f"{path}: is the schedule of a synchronous run; use it as `participation.file`")
         if int(arrays["clients"]) != num_clients:
@@ -66,7 +66,7 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
                 f"{path}: was written for {int(arrays['clients'])} clients, but the scenario has {num_clients}"
             )
         schedule = RecordedSchedule(num_clients, _build_steps(arrays, num_clients), "server.file")
-        if hash_arrivals(schedule, len(schedule.recorded)).hexdigest() != str(arrays["hash"]):
+        if hash_arrivals(schedule, len(schedule.recorded_steps)).hexdigest() != str(arrays["hash"]):
             raise ValueError("the arrivals do not match the hash stored in the file")
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
@@ -81,14 +81,14 @@ def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple
     """Rebuild the server steps from the arrays of a schedule file. Raise ValueError if the arrays are inconsistent."""
     for name in (*COLUMNS, "step_s"):
         column = arrays[name]
-        if column.ndim != 1 or column.dtype.kind != ("f" if name in TIMES else "i") or not (column >= 0).all():
-            raise ValueError(f"{name} is not a list of non-negative {'times' if name in TIMES else 'integers'}")
+        if column.ndim != 1 or column.dtype.kind != ("f" if name in TIME_COLUMNS else "i") or not (column >= 0).all():
+            raise ValueError(f"{name} is not a list of non-negative {'times' if name in TIME_COLUMNS else 'integers'}")
     times = arrays["step_s"].tolist()
     if len(np.unique(arrays["number"])) < len(arrays["number"]):
         raise ValueError("two jobs have the same number")
     dispatched, arrived, dropped = ([list[Job]() for _ in times] for _ in range(3))
     for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
-        job = Job._make([*values, LOSSES[min(loss, len(LOSSES) - 1)]])
+        job = Job._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)]])
         if job.client >= num_clients or step > len(times) or job.version >= (step or len(times)) or (used and loss):
             raise ValueError(f"job {job.number} (client {job.client}, version {job.version}, step {step}) is invalid")
         dispatched[job.version].append(job)

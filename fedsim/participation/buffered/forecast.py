@@ -26,7 +26,7 @@ class UpcomingBuffers:
 
     def _rewind(self) -> None:
         schedule = self._schedule
-        finite = schedule.recorded if isinstance(schedule, RecordedSchedule) else None
+        finite = schedule.recorded_steps if isinstance(schedule, RecordedSchedule) else None
         self._steps: Iterator[ServerStep] = schedule.steps() if finite is None else cycle(finite)
         self._window: deque[ServerStep] = deque(maxlen=self._count)
         self._num_steps_read = 0
@@ -43,28 +43,28 @@ class UpcomingBuffers:
 
 
 @dataclass(frozen=True)
-class ScheduleSummary:
+class ArrivalSummary:
     """Buffer sizes, peak resource needs and duration of an asynchronous server's schedule.
 
     Attributes
     ----------
-    sizes : (steps,) the number of updates in each buffer.
-    most_versions : the largest number of model versions that are in use during one step.
-    most_jobs : the largest number of training jobs that are running or arriving during one step.
+    buffer_sizes : (steps,) the number of updates in each buffer.
+    max_model_versions : the largest number of model versions that are in use during one step.
+    max_jobs : the largest number of training jobs that are running or arriving during one step.
     time_s : the simulated time of the last step.
     """
 
-    sizes: Ids
-    most_versions: int
-    most_jobs: int
+    buffer_sizes: Ids
+    max_model_versions: int
+    max_jobs: int
     time_s: float
 
 
-def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int | None) -> ScheduleSummary:
+def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int | None) -> ArrivalSummary:
     """Return the buffer sizes, peak resource needs and duration of the first `steps` asynchronous server steps."""
     cursor, sizes, versions, jobs = ScheduleCursor(schedule, max_staleness), [], 1, 0
     for number in range(1, steps + 1):
-        versions = max(versions, len(cursor.versions) + 1)  # Add one for the current model.
+        versions = max(versions, len(cursor.versions_in_flight) + 1)  # Add one for the current model.
         sizes.append(len(cursor.move_to(number).arrived))
         jobs = max(jobs, len(cursor.in_flight) + sizes[-1])
-    return ScheduleSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to(steps).time_s)
+    return ArrivalSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to(steps).time_s)

@@ -13,8 +13,8 @@ import numpy as np
 from fedsim.core.contracts import Cohort, Ids
 from fedsim.participation.environment import ScheduleHash
 
-Loss = Literal["", "crash", "message_loss", "deadline"]
-LOSSES: tuple[Loss, ...] = ("", "crash", "message_loss", "deadline")
+DropReason = Literal["", "crash", "message_loss", "deadline"]
+DROP_REASONS: tuple[DropReason, ...] = ("", "crash", "message_loss", "deadline")
 
 
 class Job(NamedTuple):
@@ -36,7 +36,7 @@ class Job(NamedTuple):
     repeat: int
     start_s: float
     end_s: float
-    loss: Loss = ""
+    loss: DropReason = ""
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ def list_clients(jobs: tuple[Job, ...]) -> Ids:
     return np.array([job.client for job in jobs], np.int64)
 
 
-def add_to_hash(running: ScheduleHash, step: ServerStep) -> None:
+def add_step_to_hash(running: ScheduleHash, step: ServerStep) -> None:
     """Add a server step to a running hash: the number of arrivals, then each (client, model version), as int64."""
     numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
     running.add_bytes(np.array(numbers, "<i8").tobytes())
@@ -96,7 +96,7 @@ def hash_arrivals(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
     """Return a running hash of the client arrivals in the first `rounds` steps of an asynchronous server."""
     running = ScheduleHash(schedule.num_clients)
     for step in islice(schedule.steps(), rounds):
-        add_to_hash(running, step)
+        add_step_to_hash(running, step)
     return running
 
 
@@ -108,7 +108,7 @@ class ScheduleCursor:
     Attributes
     ----------
     in_flight : the running jobs whose updates can still be used after the current step, by job number.
-    previous_s : the simulated time of the step before the current one.
+    previous_step_time_s : the simulated time of the step before the current one.
     """
 
     def __init__(self, schedule: ArrivalSchedule, max_staleness: int | None = None) -> None:
@@ -119,14 +119,14 @@ class ScheduleCursor:
         self._steps = self._schedule.steps()
         self._step = ServerStep(0, 0.0, (), ())
         self.in_flight: dict[int, Job] = {}
-        self.previous_s = 0.0
+        self.previous_step_time_s = 0.0
 
     def move_to(self, number: int) -> ServerStep:
         """Advance or rewind to the server step with this number, and return that step."""
         if number < self._step.number:
             self._rewind()
         while self._step.number < number:
-            self.previous_s, self._step = self._step.time_s, next(self._steps)
+            self.previous_step_time_s, self._step = self._step.time_s, next(self._steps)
             self.in_flight.update((job.number, job) for job in self._step.dispatched if not job.loss)
             for job in (*self._step.arrived, *self._step.dropped):
                 self.in_flight.pop(job.number, None)
@@ -138,6 +138,6 @@ class ScheduleCursor:
         return self._step
 
     @property
-    def versions(self) -> set[int]:
+    def versions_in_flight(self) -> set[int]:
         """The versions of the global model that running training jobs started from."""
         return {job.version for job in self.in_flight.values()}

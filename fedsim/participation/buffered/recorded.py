@@ -16,15 +16,17 @@ class RecordedSchedule:
     """A fixed list of asynchronous server steps, with the scenario key that supplied it (for error messages)."""
 
     num_clients: int
-    recorded: tuple[ServerStep, ...]
-    key: str
+    recorded_steps: tuple[ServerStep, ...]
+    scenario_key: str
 
     def steps(self) -> Iterator[ServerStep]:
         """Yield the recorded server steps. Raise ScenarioError if a step beyond the last one is requested."""
-        yield from self.recorded
-        raise ScenarioError(f"rounds: must not exceed the {len(self.recorded)} server steps of {self.key}")
+        yield from self.recorded_steps
+        raise ScenarioError(
+            f"rounds: must not exceed the {len(self.recorded_steps)} server steps of {self.scenario_key}"
+        )
 
-    def drop_stale(self, max_staleness: int | None) -> RecordedSchedule:
+    def drop_stale_updates(self, max_staleness: int | None) -> RecordedSchedule:
         """Return a copy of the schedule in which updates older than `max_staleness` are dropped.
 
         The number and the times of the server steps do not change.
@@ -38,7 +40,7 @@ class RecordedSchedule:
             stale = tuple(job for job in step.arrived if job.version < oldest)
             return replace(step, arrived=fresh, dropped=step.dropped + stale)
 
-        return replace(self, recorded=tuple(map(drop, self.recorded)))
+        return replace(self, recorded_steps=tuple(map(drop, self.recorded_steps)))
 
 
 def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector) -> RecordedSchedule:
@@ -53,7 +55,7 @@ def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], duratio
 
     >>> import numpy as np
     >>> schedule = build_listed_schedule([[(0, 0)], [(1, 0)], [(0, 1)]], np.array([1.0, 2.5]))
-    >>> [(step.time_s, step.cohort.staleness.tolist()) for step in schedule.recorded]
+    >>> [(step.time_s, step.cohort.staleness.tolist()) for step in schedule.recorded_steps]
     [(1.0, [0]), (2.5, [1]), (2.5, [1])]
     """
     times, repeats, number = [0.0], Counter[tuple[int, int]](), 0

@@ -22,17 +22,17 @@ from math import floor, inf
 
 import numpy as np
 
-from fedsim.core import Process, ScenarioError, rng
+from fedsim.core import ParticipationProcess, ScenarioError, rng
 from fedsim.core.contracts import Vector
 from fedsim.participation.buffered.config import BufferedServer
-from fedsim.participation.buffered.jobs import LOSSES, Job, Loss, ServerStep
+from fedsim.participation.buffered.jobs import DROP_REASONS, DropReason, Job, ServerStep
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import FullProcess
 
 DRAWS_PER_BLOCK = 1024
 """The number of training jobs whose random numbers are generated in one vectorized call."""
-MAX_FRUITLESS_EVENTS = 100_000
+MAX_EVENTS_WITHOUT_UPDATE = 100_000
 """After this many idle rounds or lost updates in a row, fedsim reports that the server's buffer can never fill."""
 
 
@@ -50,7 +50,7 @@ class SimulatedSchedule:
     """
 
     server: BufferedServer
-    process: Process
+    process: ParticipationProcess
     clock: VirtualClock
     durations: Vector
     faults: Faults | None = None
@@ -68,7 +68,7 @@ class SimulatedSchedule:
 class _IdleClients:
     """The pool of clients that are available and not training. Removing or adding a client takes constant time."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: ParticipationProcess) -> None:
         self._process = process
         self.varies_by_round = not isinstance(process, FullProcess)
         self._busy: set[int] = set()
@@ -121,7 +121,7 @@ class _Simulation:
         self._dispatched: list[Job] = []
         self._repeats: Counter[int] = Counter()
         self._failures: Counter[str] = Counter()
-        self._max_failures = MAX_FRUITLESS_EVENTS + self._free_slots
+        self._max_failures = MAX_EVENTS_WITHOUT_UPDATE + self._free_slots
 
     def run(self) -> Iterator[ServerStep]:
         """Simulate client arrivals and yield a server step whenever the buffer is full."""
@@ -195,15 +195,17 @@ class _Simulation:
         raise ScenarioError(f"server.buffer: the buffer can never fill: {state}, and then {reason}")
 
 
-def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, Loss]]:
+def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, DropReason]]:
     """Yield each training job's number and random draws: a number to pick the client, a time factor and a fault."""
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)
-        uniforms = rng.uniforms(rng.digest(clock.seed, "server.dispatch"), numbers)
+        uniforms = rng.draw_uniforms(rng.derive_key(clock.seed, "server.dispatch"), numbers)
         losses = np.zeros(len(numbers), np.int64)
         if faults is not None:
-            masks = faults.events(clock.seed, 0, numbers)  # Round 0 is not used by a synchronous run.
-            losses[masks["crash"]] = LOSSES.index("crash")
-            losses[masks["message_loss"]] = LOSSES.index("message_loss")
+            masks = faults.draw_faults(clock.seed, 0, numbers)  # Round 0 is not used by a synchronous run.
+            losses[masks["crash"]] = DROP_REASONS.index("crash")
+            losses[masks["message_loss"]] = DROP_REASONS.index("message_loss")
         factors = clock.draw_jitter(0, numbers)
-        yield from zip(numbers.tolist(), uniforms.tolist(), factors.tolist(), (LOSSES[k] for k in losses), strict=True)
+        yield from zip(
+            numbers.tolist(), uniforms.tolist(), factors.tolist(), (DROP_REASONS[k] for k in losses), strict=True
+        )

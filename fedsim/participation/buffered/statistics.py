@@ -11,7 +11,7 @@ import numpy as np
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.jobs import ServerStep, list_clients
 
-FIRST_JOBS = 400
+NUM_JOBS_TO_PLOT = 400
 """The timeline plot shows the first server steps, until they contain this many training jobs."""
 
 
@@ -21,20 +21,20 @@ class ArrivalStatistics:
 
     Attributes
     ----------
-    steps, time_s : the number of server steps, and the simulated time of the last one.
+    num_steps, time_s : the number of server steps, and the simulated time of the last one.
     arrivals, busy_s : (N,) each client's number of aggregated updates, and the seconds that they took in all.
-    staleness : the number of aggregated updates with staleness 0, 1, 2 and so on.
-    dropped : the number of jobs that were lost, missed their deadline or were too stale.
-    first : the first few server steps, for the timeline plot.
+    staleness_histogram : the number of aggregated updates with staleness 0, 1, 2 and so on.
+    num_dropped : the number of jobs that were lost, missed their deadline or were too stale.
+    first_steps : the first few server steps, for the timeline plot.
     """
 
-    steps: int
+    num_steps: int
     time_s: float
     arrivals: Ids
     busy_s: Vector
-    staleness: Ids
-    dropped: int
-    first: tuple[ServerStep, ...]
+    staleness_histogram: Ids
+    num_dropped: int
+    first_steps: tuple[ServerStep, ...]
 
 
 def count_arrivals(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStatistics:
@@ -49,7 +49,7 @@ def count_arrivals(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStat
         if (longest := int(step.cohort.staleness.max(initial=0))) >= len(staleness):
             staleness = np.pad(staleness, (0, longest + 1 - len(staleness)))
         np.add.at(staleness, step.cohort.staleness, 1)
-        if jobs < FIRST_JOBS:
+        if jobs < NUM_JOBS_TO_PLOT:
             first.append(step)
         dropped, jobs = dropped + len(step.dropped), jobs + len(step.arrived) + len(step.dropped)
     return ArrivalStatistics(step.number, step.time_s, arrivals, busy_s, staleness, dropped, tuple(first))
@@ -77,20 +77,20 @@ def describe_arrivals(stats: ArrivalStatistics, target: Vector, effective: Vecto
     """
     return {
         "clients": len(stats.arrivals),
-        "rounds": stats.steps,
+        "rounds": stats.num_steps,
         "virtual_s": stats.time_s,
         "client_updates": int(stats.arrivals.sum()),
-        "dropped": stats.dropped,
+        "dropped": stats.num_dropped,
         "clients_never_seen": int((stats.arrivals == 0).sum()),
-        "staleness": summarize_staleness(stats.staleness),
-        "staleness_histogram": stats.staleness.tolist(),
+        "staleness": summarize_staleness(stats.staleness_histogram),
+        "staleness_histogram": stats.staleness_histogram.tolist(),
         "objective_tv": None if effective is None else float(0.5 * np.abs(effective - target).sum()),
         "arrivals": stats.arrivals.tolist(),
         "effective_weight": None if effective is None else effective.tolist(),
     }
 
 
-def list_totals(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def build_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
     rows = [
         ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
@@ -107,7 +107,7 @@ def list_totals(summary: dict[str, Any]) -> list[tuple[str, str]]:
     return [*rows, ("distance from the target objective", value)]
 
 
-def list_clients_by_speed(
+def build_client_speed_table(
     stats: ArrivalStatistics, target: Vector, effective: Vector | None, max_rows: int = 10
 ) -> list[tuple[str, ...]]:
     """Return table rows with the update counts and weights of the clients, fastest clients first.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Annotated
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 from fedsim.participation.modulations.config import Modulation
 
@@ -17,7 +17,7 @@ def catalogue() -> dict[str, type[Modulation]]:
     >>> sorted(catalogue())
     ['interleaved', 'sine', 'staircase']
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
 AnyModulation = Annotated[Modulation, OneOf("kind", catalogue)]

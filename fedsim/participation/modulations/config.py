@@ -11,12 +11,14 @@ from typing import Annotated, Any
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core import Process, ScenarioError, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import digest, uniforms
+from fedsim.core.rng import derive_key, draw_uniforms
 from fedsim.participation import rhythm
 
-UNKNOWN = "needs known participation probabilities p_i, but this process has none; use sine or staircase"
+UNKNOWN_PROBABILITIES_MESSAGE = (
+    "needs known participation probabilities p_i, but this process has none; use sine or staircase"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,40 +34,44 @@ class Modulation(ABC):
     """The number of rounds after which the participation probabilities repeat."""
 
     @abstractmethod
-    def factor(self, round: int) -> float:
+    def compute_factor(self, round: int) -> float:
         """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
 
-    def kept(self, probabilities: Vector | None, round: int) -> Any:
+    def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
         """Return the probability that an available client stays in a round's cohort: one number, or one per client."""
-        return self.factor(round)
+        return self.compute_factor(round)
 
     @property
     def needs_probabilities(self) -> bool:
         """Whether this modulation can be applied only if the clients' participation probabilities are known."""
         return False
 
-    def known(self, probabilities: Vector) -> Vector:
+    def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
         """Return each client's participation probability after modulation, averaged over one period."""
-        return np.asarray(probabilities * np.mean([self.factor(t) for t in range(1, self.period + 1)]))
+        return np.asarray(probabilities * np.mean([self.compute_factor(t) for t in range(1, self.period + 1)]))
 
-    def unfit(self, own: Vector | None) -> Iterator[tuple[str, str]]:
+    def find_probability_problems(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if required probabilities are unknown, or a client could never take part."""
-        if own is None and self.needs_probabilities:
-            yield "modulate.kind", f"{self.kind} {UNKNOWN}"
-        never = np.zeros(0, np.int64) if own is None else np.flatnonzero(self.known(own) == 0)
-        if own is not None and never.size:
-            example = f"client {never[0]} (p = {own[never[0]]:g}) stays below the cutoff in every round"
-            total = f"{len(never)} of {len(own)} clients could never participate"
+        if probabilities is None and self.needs_probabilities:
+            yield "modulate.kind", f"{self.kind} {UNKNOWN_PROBABILITIES_MESSAGE}"
+        never = (
+            np.zeros(0, np.int64)
+            if probabilities is None
+            else np.flatnonzero(self.compute_mean_probabilities(probabilities) == 0)
+        )
+        if probabilities is not None and never.size:
+            example = f"client {never[0]} (p = {probabilities[never[0]]:g}) stays below the cutoff in every round"
+            total = f"{len(never)} of {len(probabilities)} clients could never participate"
             yield "modulate.cutoff", f"{example}, and {total}; lower the cutoff, or raise the probabilities"
 
-    def over(self, process: Process, world: World) -> ModulatedProcess:
+    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> ModulatedProcess:
         """Wrap a participation process so that its participation probabilities vary over time.
 
         Raises
         ------
         ScenarioError : the participation probabilities are needed but unknown, or a client could never take part.
         """
-        for key, message in self.unfit(process.probabilities):
+        for key, message in self.find_probability_problems(process.probabilities):
             raise ScenarioError(f"participation.{key}: {message}")
         return ModulatedProcess(world.seed, process, self)
 
@@ -79,7 +85,7 @@ class ModulatedProcess:
     """
 
     seed: int
-    inner: Process
+    inner: ParticipationProcess
     modulation: Modulation
 
     @property
@@ -90,9 +96,9 @@ class ModulatedProcess:
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's available clients, after the modulation has dropped some at random."""
         available = self.inner.cohort(round)
-        keep_probability = self.modulation.kept(self._base_probabilities, round)
+        keep_probability = self.modulation.compute_keep_probability(self._base_probabilities, round)
         # Each draw is derived from the client's ID, so that it does not depend on the other available clients.
-        numbers = uniforms(digest(self.seed, "participation.modulate", round), available)
+        numbers = draw_uniforms(derive_key(self.seed, "participation.modulate", round), available)
         available = available[
             numbers < (keep_probability if np.ndim(keep_probability) == 0 else keep_probability[available])
         ]
@@ -110,7 +116,11 @@ class ModulatedProcess:
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
         base = rhythm.get_round_probabilities(self.inner, round)
-        return None if base is None else np.asarray(base * self.modulation.kept(self._base_probabilities, round))
+        return (
+            None
+            if base is None
+            else np.asarray(base * self.modulation.compute_keep_probability(self._base_probabilities, round))
+        )
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -121,6 +131,6 @@ class ModulatedProcess:
         """
         if self._base_probabilities is None:
             return None
-        closed_form = self.modulation.known(self._base_probabilities)
+        closed_form = self.modulation.compute_mean_probabilities(self._base_probabilities)
         independent = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
         return closed_form if independent else rhythm.compute_mean_probabilities(self, closed_form)

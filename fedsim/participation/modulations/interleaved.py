@@ -27,14 +27,14 @@ class Interleaved(Modulation):
     cutoff: Annotated[float, Gt(0), Lt(1)] = 0.1
     """A client is unavailable in the rounds in which its participation probability falls below this value."""
 
-    def factor(self, round: int) -> float:
+    def compute_factor(self, round: int) -> float:
         """Return the sinusoidal factor that multiplies the participation probabilities in a round."""
-        return Sine(period=self.period, amplitude=self.amplitude).factor(round)
+        return Sine(period=self.period, amplitude=self.amplitude).compute_factor(round)
 
-    def kept(self, probabilities: Vector | None, round: int) -> Any:
+    def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
         """Return each client's probability of staying in a round's cohort: the sine factor, or 0 below the cutoff."""
         assert probabilities is not None, "checked when the process is built"
-        factor = self.factor(round)
+        factor = self.compute_factor(round)
         return np.where(probabilities * factor < self.cutoff, 0.0, factor)
 
     @property
@@ -42,9 +42,9 @@ class Interleaved(Modulation):
         """Always True, because each client's participation probability is compared with the cutoff."""
         return True
 
-    def known(self, probabilities: Vector) -> Vector:
+    def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
         """Return each client's participation probability after modulation, averaged over one period."""
         total = np.zeros(len(probabilities))
         for t in range(1, self.period + 1):
-            total += probabilities * self.kept(probabilities, t)
+            total += probabilities * self.compute_keep_probability(probabilities, t)
         return np.asarray(total / self.period)

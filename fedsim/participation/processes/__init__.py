@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Annotated
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 from fedsim.participation.config import Participation
 from fedsim.participation.plugin import EXTENSION_POINT
@@ -24,7 +24,7 @@ def catalogue() -> dict[str, type[Participation]]:
     >>> catalogue()["uniform"](size=10).size
     10
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
 AnyParticipation = Annotated[Participation, OneOf("kind", catalogue, EXTENSION_POINT)]

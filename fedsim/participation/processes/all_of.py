@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import MinLen
 
-from fedsim.core import Process, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, build_part_world, prefix_problems
+from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -22,7 +22,7 @@ class AllOfProcess:
     """A participation process that includes a client only if each of several independent processes includes it."""
 
     num_clients: int
-    parts: tuple[Process, ...]
+    parts: tuple[ParticipationProcess, ...]
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that all combined processes include in a round."""
@@ -76,31 +76,35 @@ class AllOf(Participation):
     processes: Annotated[tuple[AnyParticipation, ...], MinLen(1)]
     """The participation processes to combine. Each one covers all clients."""
 
-    def bare(self, world: World) -> AllOfProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> AllOfProcess:
         """Build the process that intersects the cohorts of the listed participation processes."""
-        self.check(world)
-        parts = (config.process(inner) for config, inner in zip(self.processes, self.inner(world), strict=True))
+        self.raise_if_invalid(world)
+        parts = (
+            config.process(inner)
+            for config, inner in zip(self.processes, self.build_child_environments(world), strict=True)
+        )
         return AllOfProcess(world.num_clients, tuple(parts))
 
-    def inner(self, world: World) -> list[World]:
+    def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the environment for each combined process. All have the same clients, but different seeds."""
-        return [build_part_world(world, k) for k in range(len(self.processes))]
+        return [build_child_environment(world, k) for k in range(len(self.processes))]
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for invalid options of the combined participation processes."""
         if not self.processes:
             yield "processes", "needs at least one process"
         for k, config in enumerate(self.processes):
-            yield from prefix_problems(f"processes.{k}", config.problems())
+            yield from prefix_problems(f"processes.{k}", config.find_problems())
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for combined processes whose options conflict with the number of clients."""
         for k, config in enumerate(self.processes):
-            yield from prefix_problems(f"processes.{k}", config.misfits(world))
+            yield from prefix_problems(f"processes.{k}", config.find_population_problems(world))
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if one of the combined processes never includes any client, and None otherwise."""
         reasons = (
-            part.nobody_comes(inner, rounds) for part, inner in zip(self.processes, self.inner(world), strict=True)
+            part.explain_no_participants(inner, rounds)
+            for part, inner in zip(self.processes, self.build_child_environments(world), strict=True)
         )
         return next((reason for reason in reasons if reason is not None), None)

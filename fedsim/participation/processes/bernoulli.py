@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, draw_round_uniforms
 from fedsim.participation.config import Participation
@@ -17,7 +17,7 @@ from fedsim.participation.distributions import (
     Probabilities,
     check_probabilities,
     check_probabilities_for_clients,
-    resolve,
+    resolve_probabilities,
 )
 
 
@@ -45,7 +45,7 @@ class BernoulliProcess:
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's participants, chosen by one independent Bernoulli draw per client."""
         draws = draw_round_uniforms(self.seed, "participation.bernoulli", round, len(self.probabilities))
-        return np.flatnonzero(draws.below(self.thresholds)).astype(np.int64)
+        return np.flatnonzero(draws.is_below(self.thresholds)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,15 +57,15 @@ class Bernoulli(Participation):
     """The probability that a client takes part in a round: a number in (0, 1], a list with one entry per client, or a
     distribution (`law:`)."""
 
-    def bare(self, world: World) -> BernoulliProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> BernoulliProcess:
         """Build the process that samples each client independently in each round."""
-        self.check(world)
-        return BernoulliProcess(world.seed, resolve(self.probabilities, world))
+        self.raise_if_invalid(world)
+        return BernoulliProcess(world.seed, resolve_probabilities(self.probabilities, world))
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for participation probabilities outside (0, 1]."""
         yield from check_probabilities(self.probabilities)
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a list of probabilities does not have one entry per client."""
         yield from check_probabilities_for_clients(self.probabilities, world)

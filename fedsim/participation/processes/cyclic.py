@@ -10,16 +10,16 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Le
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.participation import rhythm
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import (
     Probabilities,
     check_probabilities,
     check_probabilities_for_clients,
-    resolve,
+    resolve_probabilities,
 )
 
 
@@ -31,19 +31,21 @@ class CyclicProcess:
     """
 
     period: int
-    on: npt.NDArray[np.int32]
-    offset: npt.NDArray[np.int32]
+    window_lengths: npt.NDArray[np.int32]
+    window_starts: npt.NDArray[np.int32]
 
     @property
     def num_clients(self) -> int:
         """The total number of clients."""
-        return len(self.on)
+        return len(self.window_lengths)
 
     def cohort(self, round: int) -> Ids:
         """Return the clients whose window of availability includes this round."""
-        since = np.int32((round - 1) % self.period) - self.offset
+        since = np.int32((round - 1) % self.period) - self.window_starts
         # Inside this period's window, or still inside the previous period's.
-        return np.flatnonzero(((since >= 0) & (since < self.on)) | (since + self.period < self.on)).astype(np.int64)
+        return np.flatnonzero(
+            ((since >= 0) & (since < self.window_lengths)) | (since + self.period < self.window_lengths)
+        ).astype(np.int64)
 
     def expected(self, round: int) -> Vector:
         """Return each client's participation probability in one round: 1 if it is available, and 0 otherwise."""
@@ -52,7 +54,7 @@ class CyclicProcess:
     @property
     def probabilities(self) -> Vector:
         """The exact fraction of rounds in which each client is available."""
-        return self.on / self.period
+        return self.window_lengths / self.period
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,23 +80,23 @@ class Cyclic(Participation):
     """Where each client's window of availability starts: anywhere in the period (`uniform`), so that it ends before the
     period's last round (`inactive`), or right after the previous group's window (`turns`)."""
 
-    def bare(self, world: World) -> CyclicProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> CyclicProcess:
         """Draw the start of each client's window of availability, and build the periodic process."""
-        self.check(world)
-        window = np.maximum(1, np.rint(self.period * resolve(self.probabilities, world))).astype(np.int32)
+        self.raise_if_invalid(world)
+        window = np.maximum(1, np.rint(self.period * resolve_probabilities(self.probabilities, world))).astype(np.int32)
         if self.phase == "turns":
             return CyclicProcess(self.period, window, self._compute_window_starts(int(window[0]), world))
         num_starts = np.full_like(window, self.period) if self.phase == "uniform" else self.period - window
-        offset = np.floor(stream(world.seed, "participation.cyclic").random(world.num_clients) * num_starts)
+        offset = np.floor(create_generator(world.seed, "participation.cyclic").random(world.num_clients) * num_starts)
         return CyclicProcess(self.period, window, offset.astype(np.int32))
 
-    def _compute_window_starts(self, window: int, world: World) -> npt.NDArray[np.int32]:
+    def _compute_window_starts(self, window: int, world: EnvironmentInfo) -> npt.NDArray[np.int32]:
         """Return the first round of each client's window of availability when groups of clients take turns."""
         groups = np.arange(world.num_clients) * (self.period // window) // world.num_clients
-        passed = int(stream(world.seed, "participation.cyclic").random() * window)
+        passed = int(create_generator(world.seed, "participation.cyclic").random() * window)
         return ((groups * window - passed) % self.period).astype(np.int32)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for probabilities outside (0, 1], or unequal ones with `phase: turns`."""
         yield from check_probabilities(self.probabilities)
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
@@ -103,6 +105,6 @@ class Cyclic(Participation):
                 "`turns` needs windows of equal length; give one probability, not a list or a distribution",
             )
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a list of probabilities does not have one entry per client."""
         yield from check_probabilities_for_clients(self.probabilities, world)

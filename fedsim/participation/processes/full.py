@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
 
@@ -35,6 +35,6 @@ class Full(Participation):
 
     kind: Literal["full"] = "full"
 
-    def bare(self, world: World) -> FullProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> FullProcess:
         """Build the process that includes all clients in every round."""
         return FullProcess(world.num_clients)

@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
-from fedsim.core import Process, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, build_part_world, prefix_problems
+from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -37,7 +37,7 @@ class Group:
     leaves_at: Annotated[int, Ge(1)] | None = None
     """The first round in which this group's clients no longer take part. With null, they never leave."""
 
-    def exists(self, round: int) -> bool:
+    def is_active(self, round: int) -> bool:
         """Return whether this group of clients has already joined the run in a round, and has not left yet."""
         return self.joins_at <= round and (self.leaves_at is None or round < self.leaves_at)
 
@@ -50,18 +50,18 @@ class GroupsProcess:
     """
 
     groups: tuple[Group, ...]
-    parts: tuple[Process, ...]
-    starts: tuple[int, ...]
+    parts: tuple[ParticipationProcess, ...]
+    group_boundaries: tuple[int, ...]
 
     @property
     def num_clients(self) -> int:
         """The total number of clients."""
-        return self.starts[-1]
+        return self.group_boundaries[-1]
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's participants, from all client groups that have joined and not left."""
-        groups = zip(self.groups, self.parts, self.starts[:-1], strict=True)
-        cohorts = [start + part.cohort(round) for group, part, start in groups if group.exists(round)]
+        groups = zip(self.groups, self.parts, self.group_boundaries[:-1], strict=True)
+        cohorts = [start + part.cohort(round) for group, part, start in groups if group.is_active(round)]
         # The list is empty before any group has joined.
         return np.concatenate([np.zeros(0, np.int64), *cohorts])
 
@@ -102,14 +102,17 @@ class Groups(Participation):
     groups: Annotated[tuple[Group, ...], MinLen(1)]
     """The groups of clients. The first group gets the lowest client IDs."""
 
-    def bare(self, world: World) -> GroupsProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> GroupsProcess:
         """Build each group's participation process, and combine them into one process for all clients."""
-        self.check(world)
-        starts = self.starts(world.num_clients)
-        parts = tuple(group.process.process(inner) for group, inner in zip(self.groups, self.inner(world), strict=True))
+        self.raise_if_invalid(world)
+        starts = self.compute_group_boundaries(world.num_clients)
+        parts = tuple(
+            group.process.process(inner)
+            for group, inner in zip(self.groups, self.build_child_environments(world), strict=True)
+        )
         return GroupsProcess(self.groups, parts, starts)
 
-    def starts(self, num_clients: int) -> tuple[int, ...]:
+    def compute_group_boundaries(self, num_clients: int) -> tuple[int, ...]:
         """Return the first client ID of each group, followed by the total number of clients.
 
         >>> from fedsim.participation.processes.full import Full
@@ -124,7 +127,7 @@ class Groups(Participation):
         bounds = np.rint(ends if by_size else ends * num_clients).astype(int).tolist()
         return (0, *bounds)
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for group shares that do not add up to 1, and for invalid group options."""
         if not self.groups:
             yield "groups", "needs at least one group"
@@ -140,13 +143,13 @@ class Groups(Participation):
         for k, group in enumerate(self.groups):
             if group.leaves_at is not None and group.leaves_at <= group.joins_at:
                 yield f"groups.{k}.leaves_at", f"must come after joins_at ({group.joins_at}), got {group.leaves_at}"
-            yield from prefix_problems(f"groups.{k}.process", group.process.problems())
+            yield from prefix_problems(f"groups.{k}.process", group.process.find_problems())
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the groups and their processes do not match the number of clients."""
-        if any(True for _ in self.problems()):
+        if any(True for _ in self.find_problems()):
             return
-        starts = self.starts(world.num_clients)
+        starts = self.compute_group_boundaries(world.num_clients)
         if starts[-1] != world.num_clients:
             yield "groups", f"the sizes add up to {starts[-1]}, but there are {world.num_clients} clients"
             return
@@ -157,18 +160,24 @@ class Groups(Participation):
                     f"this group gets none of the {world.num_clients} clients; change the shares or sizes",
                 )
                 continue
-            yield from prefix_problems(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
+            yield from prefix_problems(
+                f"groups.{k}.process", group.process.find_population_problems(self.build_child_environments(world)[k])
+            )
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if no group ever has a participant, for example because all groups join too late."""
         late = [group.joins_at for group in self.groups if group.joins_at > rounds]
         if len(late) == len(self.groups):
             return f"the first group joins in round {min(late)}, after the last round {rounds}: lower joins_at"
-        pairs = zip(self.groups, self.inner(world), strict=True)
-        reasons = [group.process.nobody_comes(inner, rounds) for group, inner in pairs if group.joins_at <= rounds]
+        pairs = zip(self.groups, self.build_child_environments(world), strict=True)
+        reasons = [
+            group.process.explain_no_participants(inner, rounds) for group, inner in pairs if group.joins_at <= rounds
+        ]
         return None if None in reasons else reasons[0]
 
-    def inner(self, world: World) -> list[World]:
+    def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the environment (seed and clients) for each group's participation process."""
-        starts = self.starts(world.num_clients)
-        return [build_part_world(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]
+        starts = self.compute_group_boundaries(world.num_clients)
+        return [
+            build_child_environment(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))
+        ]

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Gt, Le
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, Mask, draw_round_uniforms
 from fedsim.participation.config import Participation
@@ -17,7 +17,7 @@ from fedsim.participation.distributions import (
     Probabilities,
     check_probabilities,
     check_probabilities_for_clients,
-    resolve,
+    resolve_probabilities,
 )
 
 
@@ -38,7 +38,7 @@ class MarkovProcess:
         self.period = None if ((p_return == 1) & (p_leave == 1)).any() else 1
         self._return = BernoulliThresholds.from_probabilities(p_return)
         self._stay = BernoulliThresholds.from_probabilities(1.0 - p_leave)
-        start = draw_round_uniforms(seed, "participation.markov.start", 1, len(probabilities)).below(
+        start = draw_round_uniforms(seed, "participation.markov.start", 1, len(probabilities)).is_below(
             BernoulliThresholds.from_probabilities(probabilities)
         )
         self._start: tuple[int, Mask] = (1, start)
@@ -67,7 +67,7 @@ class MarkovProcess:
     def _compute_transitions(self, round: int) -> tuple[Mask, Mask]:
         """Return each client's availability in a round for two cases: it was absent before, or it was present."""
         numbers = draw_round_uniforms(self.seed, "participation.markov", round, self.num_clients)
-        return numbers.below(self._return), numbers.below(self._stay)
+        return numbers.is_below(self._return), numbers.is_below(self._stay)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,17 +87,17 @@ class Markov(Participation):
     activation: Annotated[float, Gt(0), Le(1)] = 0.05
     """The probability that an unavailable client becomes available in the next round."""
 
-    def bare(self, world: World) -> MarkovProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> MarkovProcess:
         """Build the process that simulates one Markov chain of availability per client."""
-        self.check(world)
-        probabilities = resolve(self.probabilities, world)
-        p_return, p_leave = self.rates(probabilities)
+        self.raise_if_invalid(world)
+        probabilities = resolve_probabilities(self.probabilities, world)
+        p_return, p_leave = self.compute_transition_probabilities(probabilities)
         return MarkovProcess(world.seed, probabilities, p_return, p_leave)
 
-    def rates(self, probabilities: Vector) -> tuple[Vector, Vector]:
+    def compute_transition_probabilities(self, probabilities: Vector) -> tuple[Vector, Vector]:
         """Return each client's probabilities of becoming available and of becoming unavailable in a round.
 
-        >>> p_return, p_leave = Markov(probabilities=0.5, activation=0.5).rates(np.array([0.5, 0.25, 1.0]))
+        >>> p_return, p_leave = Markov(probabilities=0.5, activation=0.5).compute_transition_probabilities(np.array([0.5, 0.25, 1.0]))
         >>> p_return.round(4).tolist(), p_leave.tolist()
         ([0.5, 0.3333, 0.5], [0.5, 1.0, 0.0])
         """
@@ -105,10 +105,10 @@ class Markov(Participation):
         scale = np.maximum(p_leave, 1.0)
         return self.activation / scale, p_leave / scale
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for participation probabilities outside (0, 1]."""
         yield from check_probabilities(self.probabilities)
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a list of probabilities does not have one entry per client."""
         yield from check_probabilities_for_clients(self.probabilities, world)

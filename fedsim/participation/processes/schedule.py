@@ -9,15 +9,15 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core import Process, ScenarioError, World
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.core.contracts import Ids
 from fedsim.participation.config import Participation
 from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
 
 @dataclass(frozen=True, eq=False)
-class ListedProcess:
+class ListedScheduleProcess:
     """Replays a list that gives the participants of each round, and starts again after its last round."""
 
     num_clients: int
@@ -30,7 +30,7 @@ class ListedProcess:
 
 
 @dataclass(frozen=True, eq=False)
-class SavedProcess:
+class ScheduleFileProcess:
     """Replays the participants in a schedule file, and starts again after its last round. Rounds are read lazily."""
 
     saved: SavedSchedule
@@ -57,18 +57,18 @@ class Schedule(Participation):
     """An .npz file with the participants of each round, as `fedsim schedule` writes it. The path is relative to the
     scenario file."""
 
-    def bare(self, world: World) -> Process:
+    def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read(world)
             if saved is None:
                 raise ScenarioError(f"participation.file: {problem}")
-            return SavedProcess(saved)
-        self.check(world)
+            return ScheduleFileProcess(saved)
+        self.raise_if_invalid(world)
         cohorts = self.cohorts or ()
-        return ListedProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
+        return ListedScheduleProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the list of participants is missing, is empty or repeats a client."""
         if (self.cohorts is None) == (self.file is None):
             yield "cohorts", "give either cohorts or a file"
@@ -78,7 +78,7 @@ class Schedule(Participation):
             if len(set(cohort)) < len(cohort):
                 yield f"cohorts.{index}", f"names a client twice: {list(cohort)}"
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for client IDs that do not exist, and for an invalid schedule file."""
         for index, cohort in enumerate(self.cohorts or ()):
             for client in sorted({c for c in cohort if not 0 <= c < world.num_clients})[:1]:
@@ -88,7 +88,7 @@ class Schedule(Participation):
             _, problem = self._read(world)
             yield from () if problem is None else [("file", problem)]
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the schedule lists no client in the first `rounds` rounds, and None otherwise."""
         if self.cohorts is not None:
             empty = not any(self.cohorts[:rounds])
@@ -97,9 +97,9 @@ class Schedule(Participation):
             empty = saved is not None and not saved.matrix[:rounds].any()
         return "every listed cohort is empty" if empty else None
 
-    def _read(self, world: World) -> tuple[SavedSchedule | None, str | None]:
+    def _read(self, world: EnvironmentInfo) -> tuple[SavedSchedule | None, str | None]:
         """Read the schedule file. Return (schedule, None) on success, and (None, error message) otherwise."""
-        path = place_of(str(self.file), world.folder)
+        path = resolve_path(str(self.file), world.folder)
         try:
             saved = read_schedule(path)
         except ScenarioError as error:

@@ -10,19 +10,19 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core import Process, World
+from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import digest
+from fedsim.core.rng import derive_key
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, build_part_world, prefix_problems
+from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
 from fedsim.participation.select import sample_clients
 
-ESTIMATED_ROUNDS = 4096
+ESTIMATION_ROUNDS = 4096
 """The number of rounds that are simulated to estimate participation probabilities that have no closed form."""
 _NEVER = -(2**62)  # The last round of a client that never took part. Differences to it still fit in int64.
-FULL = Full()
+FULL_PARTICIPATION = Full()
 """The default availability for minimum separation: all clients are available in every round."""
 
 
@@ -35,10 +35,10 @@ class SeparationProcess:
     """
 
     seed: int
-    inner: Process
+    inner: ParticipationProcess
     rounds: int
     size: int
-    frequencies_of: Process | None = None
+    estimation_process: ParticipationProcess | None = None
     _last: Ids = field(init=False, repr=False)
     _round: int = field(default=0, init=False, repr=False)
     _cohort: Ids = field(init=False, repr=False)
@@ -100,11 +100,11 @@ class SeparationProcess:
         """
         if isinstance(self.inner, FullProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
-        assert self.frequencies_of is not None, "it is set whenever there is no closed form"
+        assert self.estimation_process is not None, "it is set whenever there is no closed form"
         counts = np.zeros(self.num_clients)
-        for round in range(self.rounds + 1, self.rounds + ESTIMATED_ROUNDS + 1):
-            counts[self.frequencies_of.cohort(round)] += 1.0
-        return counts / ESTIMATED_ROUNDS if counts.all() else None
+        for round in range(self.rounds + 1, self.rounds + ESTIMATION_ROUNDS + 1):
+            counts[self.estimation_process.cohort(round)] += 1.0
+        return counts / ESTIMATION_ROUNDS if counts.all() else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,33 +122,33 @@ class Separation(Participation):
     """The minimum number of rounds between two participations of a client; 1 means no restriction."""
     size: Annotated[int, Ge(1)]
     """The number of clients to sample per round. If fewer clients are eligible, all of them take part."""
-    of: AnyParticipation = FULL
+    of: AnyParticipation = FULL_PARTICIPATION
     """The participation process that decides which clients are available. By default, all clients are."""
 
-    def bare(self, world: World) -> SeparationProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> SeparationProcess:
         """Build the process that enforces a minimum number of rounds between two participations of a client."""
-        self.check(world)
-        inner = self.of.process(build_part_world(world, 0))
+        self.raise_if_invalid(world)
+        inner = self.of.process(build_child_environment(world, 0))
         if isinstance(inner, FullProcess):
             return SeparationProcess(world.seed, inner, self.rounds, self.size)
-        other_seed = digest(world.seed, "participation.separation.frequencies")
+        other_seed = derive_key(world.seed, "participation.separation.frequencies")
         # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
         estimator = SeparationProcess(other_seed, inner, self.rounds, self.size)
         # A second instance of the inner process, because processes are fast only when rounds are requested in order.
         return SeparationProcess(
-            world.seed, self.of.process(build_part_world(world, 0)), self.rounds, self.size, estimator
+            world.seed, self.of.process(build_child_environment(world, 0)), self.rounds, self.size, estimator
         )
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for invalid options of the availability process in `of`."""
-        yield from prefix_problems("of", self.of.problems())
+        yield from prefix_problems("of", self.of.find_problems())
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if `size` or the availability process conflicts with the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
-        yield from prefix_problems("of", self.of.misfits(build_part_world(world, 0)))
+        yield from prefix_problems("of", self.of.find_population_problems(build_child_environment(world, 0)))
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the availability process in `of` never includes any client, and None otherwise."""
-        return self.of.nobody_comes(build_part_world(world, 0), rounds)
+        return self.of.explain_no_participants(build_child_environment(world, 0), rounds)

@@ -9,13 +9,13 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core import ScenarioError, World
-from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.plain import LATER
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.plain import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
-from fedsim.participation.table import read_table, unknown_clients
+from fedsim.participation.table import find_unknown_clients, read_table
 from fedsim.tabular.numbers import DecimalMark
 
 
@@ -35,7 +35,7 @@ class TraceProcess:
     length_s: float | Vector
     cycle: bool
     clients: Ids
-    first: Ids
+    window_offsets: Ids
     start_s: Vector
     end_s: Vector
     probabilities: None = None
@@ -43,13 +43,13 @@ class TraceProcess:
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that are available at the start of a round, by a vectorized binary search."""
         now = self.compute_round_times(np.full(len(self.clients), round))
-        low, high = self.first[:-1].copy(), self.first[1:].copy()
+        low, high = self.window_offsets[:-1].copy(), self.window_offsets[1:].copy()
         while (low < high).any():  # `low` ends at the first window that starts after now.
             middle = (low + high) // 2
             # A finished search may point past the last window. The mask keeps it unchanged.
             started = (low < high) & (self.start_s[np.minimum(middle, len(self.start_s) - 1)] <= now)
             low, high = np.where(started, middle + 1, low), np.where(started | (low >= high), high, middle)
-        inside = (low > self.first[:-1]) & (now < self.end_s[np.maximum(low - 1, 0)])
+        inside = (low > self.window_offsets[:-1]) & (now < self.end_s[np.maximum(low - 1, 0)])
         return self.clients[inside]
 
     def compute_round_times(self, rounds: Ids) -> Vector:
@@ -85,14 +85,14 @@ class Trace(Participation):
     length_s: Annotated[float, Gt(0)] | None = None
     """The number of seconds after which the trace repeats. By default, it repeats after its last availability
     window."""
-    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
 
-    def bare(self, world: World) -> TraceProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> TraceProcess:
         """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
-        path = place_of(self.file, world.folder)
+        path = resolve_path(self.file, world.folder)
         if fedscale.is_pickled(path):
-            owners, start, end, lengths = fedscale.read_windows(path, world.num_clients)
+            owners, start, end, lengths = fedscale.read_availability_windows(path, world.num_clients)
             ids = np.unique(owners)
             return self._build_process(
                 world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
@@ -103,14 +103,14 @@ class Trace(Participation):
         begin = skipped if skipped > end.max() - skipped else 0.0
         length = float(end.max()) - begin if self.length_s is None else self.length_s
         problems = [
-            *unknown_clients(table, world.num_clients),
-            *table.report_rows(start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"),
-            *table.report_rows(
+            *find_unknown_clients(table, world.num_clients),
+            *table.build_row_problems(start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"),
+            *table.build_row_problems(
                 end <= start, "end_s", lambda row: f"must come after start_s ({start[row]:g}), got {end[row]:g}"
             ),
         ]
         if self.cycle:
-            problems += table.report_rows(
+            problems += table.build_row_problems(
                 end - begin > length,
                 "end_s",
                 lambda row: f"lies beyond length_s ({length:g}), got {end[row] - begin:g}",
@@ -119,7 +119,7 @@ class Trace(Participation):
         return self._build_process(world, begin, length, clients.astype(np.int64), start, end)
 
     def _build_process(
-        self, world: World, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
+        self, world: EnvironmentInfo, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
     ) -> TraceProcess:
         owners, start, end = merge_windows(owners, start, end)
         ids, first = np.unique(owners, return_index=True)
@@ -127,16 +127,16 @@ class Trace(Participation):
         clock = self.round_s, self.offset_s, begin, length, self.cycle
         return TraceProcess(world.num_clients, *clock, ids, bounds, start, end)
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each error in the availability trace file."""
         try:
-            self.bare(world)
+            self.build_base_process(world)
         except ScenarioError as error:
             yield from (("file", line) for line in str(error).splitlines())
 
-    def nobody_comes(self, world: World, rounds: int) -> str | None:
+    def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
-        process = self.bare(world)
+        process = self.build_base_process(world)
         last_round_s = self.offset_s + (rounds - 1) * self.round_s
         if rounds > _MAX_CHECKED_ROUNDS:
             return None

@@ -10,9 +10,9 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.participation.config import Participation
 
 
@@ -31,7 +31,7 @@ class UniformProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the sorted IDs of `size` clients, sampled uniformly without replacement."""
-        numbers = stream(self.seed, "participation.uniform", round).random(self.num_clients)
+        numbers = create_generator(self.seed, "participation.uniform", round).random(self.num_clients)
         # Only numbers below this limit can be among the smallest, except in fewer than one round in 10**9.
         limit = (self.size + 6 * sqrt(self.size) + 20) / self.num_clients
         candidates = np.flatnonzero(numbers < limit)
@@ -59,12 +59,12 @@ class Uniform(Participation):
     size: Annotated[int, Ge(1)]
     """The number of clients to sample in each round."""
 
-    def bare(self, world: World) -> UniformProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> UniformProcess:
         """Build the process that samples a fixed number of clients uniformly in each round."""
-        self.check(world)
+        self.raise_if_invalid(world)
         return UniformProcess(world.seed, world.num_clients, self.size)
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the sample size exceeds the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"

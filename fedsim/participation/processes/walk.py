@@ -30,17 +30,17 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core import ScenarioError, World
+from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import stream
+from fedsim.core.rng import create_generator
 from fedsim.graphs.graph import Graph
-from fedsim.graphs.topology import AnyTopology, Edges, Ring
+from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
 from fedsim.participation.config import Participation, prefix_problems
 
-BLOCK = 1024
+STEPS_PER_BLOCK = 1024
 """The number of random-walk steps whose random numbers are generated at once. The state before each such block is
 cached."""
-NEVER = np.finfo(np.float64).tiny
+MIN_VISIT_FREQUENCY = np.finfo(np.float64).tiny
 """The lower bound for a client's visit frequency, which would otherwise underflow to zero."""
 
 
@@ -52,37 +52,37 @@ class WalkTransitions:
         columns = np.arange(len(graph.receivers)) - np.repeat(np.cumsum(degrees) - degrees, degrees)
         width = int(degrees.max(initial=0)) + 1
         # Each row lists the neighbors in ascending order, then the client itself. Padding has probability 0.
-        self.neighbours = np.repeat(np.arange(graph.num_clients)[:, None], width, axis=1)
-        self.neighbours[graph.receivers, columns] = graph.senders
+        self.neighbors = np.repeat(np.arange(graph.num_clients)[:, None], width, axis=1)
+        self.neighbors[graph.receivers, columns] = graph.senders
         probabilities = np.zeros((graph.num_clients, width))
         probabilities[graph.receivers, columns] = 1.0 / np.maximum(degrees[graph.receivers], degrees[graph.senders])
         probabilities[np.arange(graph.num_clients), degrees] = np.maximum(0.0, 1.0 - probabilities.sum(axis=1))
         probabilities[probabilities < 1e-12] = 0.0  # 1 - 3 (1/3) is not quite 0
-        self.chances = probabilities
+        self.base_probabilities = probabilities
         with np.errstate(divide="ignore"):
             self._logs = np.log(probabilities)
         self._alpha = alpha
 
-    def compute_row(self, x: Vector, positions: npt.NDArray[np.int64]) -> Vector:
+    def compute_move_probabilities(self, x: Vector, positions: npt.NDArray[np.int64]) -> Vector:
         """Return the probabilities that a random walk moves from each of `positions` to each of its neighbors.
 
         `x` holds the visit frequencies, with shape (..., clients). The result has shape (..., neighbors).
         """
-        neighbors = self.neighbours[positions]
+        neighbors = self.neighbors[positions]
         logs = self._logs[positions] - self._alpha * np.log(
-            np.maximum(np.take_along_axis(x, neighbors, axis=-1), NEVER)
+            np.maximum(np.take_along_axis(x, neighbors, axis=-1), MIN_VISIT_FREQUENCY)
         )
         weights = np.exp(logs - logs.max(axis=-1, keepdims=True))
         row: Vector = weights / weights.sum(axis=-1, keepdims=True)
         return row
 
-    def move(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
+    def move_tokens(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
         """Take one random-walk step for each token, given one uniform random number each. Return the new positions."""
-        cumulative = np.cumsum(self.compute_row(x, positions), axis=-1)
+        cumulative = np.cumsum(self.compute_move_probabilities(x, positions), axis=-1)
         # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
-        limit = (self.chances[positions] > 0) * np.arange(1, self.chances.shape[1] + 1)
+        limit = (self.base_probabilities[positions] > 0) * np.arange(1, self.base_probabilities.shape[1] + 1)
         step = np.minimum((cumulative <= numbers[..., None]).sum(axis=-1), limit.max(axis=-1) - 1)
-        return np.take_along_axis(self.neighbours[positions], step[..., None], axis=-1)[..., 0]
+        return np.take_along_axis(self.neighbors[positions], step[..., None], axis=-1)[..., 0]
 
 
 class WalkProcess:
@@ -96,8 +96,8 @@ class WalkProcess:
     def __init__(self, seed: int, steps: WalkTransitions, tokens: int, gamma: float) -> None:
         self.seed, self.tokens, self.gamma = seed, tokens, gamma
         self._steps = steps
-        count = len(steps.chances)
-        positions = stream(seed, "participation.walk.start").integers(count, size=tokens)
+        count = len(steps.base_probabilities)
+        positions = create_generator(seed, "participation.walk.start").integers(count, size=tokens)
         self._starts = [(np.full(count, 1.0 / count), positions.astype(np.int64))]  # before rounds 1, 1025, 2049, ...
         self._cache: tuple[int, Vector, Ids] = (0, *self._starts[0])
         self._numbers: tuple[int, Vector] = (-1, np.zeros((0, tokens)))
@@ -105,7 +105,7 @@ class WalkProcess:
     @property
     def num_clients(self) -> int:
         """The total number of clients."""
-        return len(self._steps.chances)
+        return len(self._steps.base_probabilities)
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that the random walk visits in a round."""
@@ -113,27 +113,27 @@ class WalkProcess:
 
     def get_state(self, round: int) -> tuple[Vector, Ids]:
         """Return each client's visit frequency and the random walk's positions after a round. Round 0 is the start."""
-        block = min(max(0, round - 1) // BLOCK, len(self._starts) - 1)
-        cached_round, (x, positions) = block * BLOCK, self._starts[block]
+        block = min(max(0, round - 1) // STEPS_PER_BLOCK, len(self._starts) - 1)
+        cached_round, (x, positions) = block * STEPS_PER_BLOCK, self._starts[block]
         if cached_round <= self._cache[0] <= round:
             cached_round, x, positions = self._cache
         x = x.copy()
         for step in range(cached_round + 1, round + 1):
-            positions = self._steps.move(
+            positions = self._steps.move_tokens(
                 np.broadcast_to(x, (self.tokens, len(x))), positions, self._draw_uniforms(step)
             )
             rate = (step + 1.0) ** -self.gamma
             x *= 1.0 - rate
             np.add.at(x, positions, rate / self.tokens)  # `+=` would count two tokens in one place once
-            if step % BLOCK == 0 and step // BLOCK == len(self._starts):
+            if step % STEPS_PER_BLOCK == 0 and step // STEPS_PER_BLOCK == len(self._starts):
                 self._starts.append((x.copy(), positions))
         self._cache = (round, x, positions)
         return x.copy(), positions
 
     def _draw_uniforms(self, step: int) -> Vector:
-        block, offset = divmod(step - 1, BLOCK)
+        block, offset = divmod(step - 1, STEPS_PER_BLOCK)
         if self._numbers[0] != block:
-            drawn = stream(self.seed, "participation.walk", block).random((BLOCK, self.tokens))
+            drawn = create_generator(self.seed, "participation.walk", block).random((STEPS_PER_BLOCK, self.tokens))
             self._numbers = (block, drawn)
         row: Vector = self._numbers[1][offset]
         return row
@@ -161,36 +161,36 @@ class Walk(Participation):
     """How long the random walk remembers past visits. Step n updates the visit frequencies at the rate (n + 1)^-gamma,
     so 1 weights all visits equally."""
 
-    def bare(self, world: World) -> WalkProcess:
+    def build_base_process(self, world: EnvironmentInfo) -> WalkProcess:
         """Build the graph of clients and the random walk on it."""
-        self.check(world)
+        self.raise_if_invalid(world)
         return WalkProcess(world.seed, WalkTransitions(self._build_graph(world), self.alpha), self.tokens, self.gamma)
 
     @property
-    def in_turn(self) -> bool:
+    def has_one_client_per_round(self) -> bool:
         """Whether only one client trains in each round, which is the case with a single random walk."""
         return self.tokens == 1
 
-    def _build_graph(self, world: World) -> Graph:
+    def _build_graph(self, world: EnvironmentInfo) -> Graph:
         try:
-            return self.topology.graph(world, 0)
+            return self.topology.get_graph(world, 0)
         except ScenarioError as error:
             raise ScenarioError(f"participation.topology: {error}") from error
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the graph is invalid or changes from round to round."""
-        yield from prefix_problems("topology", self.topology.problems())
-        if self.topology.changes:
+        yield from prefix_problems("topology", self.topology.find_problems())
+        if self.topology.is_time_varying:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
-    def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the graph is disconnected or the options conflict with the client count."""
-        problems = [*prefix_problems("topology", self.topology.problems_in(world))]
+        problems = [*prefix_problems("topology", self.topology.find_problems_in(world))]
         yield from problems
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"
-        if not problems and isinstance(self.topology, Edges):
+        if not problems and isinstance(self.topology, EdgeList):
             try:
                 self._build_graph(world)
             except ScenarioError as error:

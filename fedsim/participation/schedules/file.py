@@ -25,12 +25,12 @@ from typing import IO, Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Process, ScenarioError
-from fedsim.core.config.inputs import Signature, read_signature
+from fedsim.core import ParticipationProcess, ScenarioError
+from fedsim.core.config.inputs import FileSignature, read_signature
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.participation.environment import ScheduleHash, pack_cohort_bits
-from fedsim.system.files import TEMPORARY, reporting_disk_errors, sync_folder
+from fedsim.system.files import TEMPORARY_SUFFIX, reporting_disk_errors, sync_folder
 
 SCHEDULE_FORMAT = VersionedFormat("schedule")
 _BLOCK_BYTES = 4 * 2**20
@@ -50,7 +50,7 @@ class SavedSchedule:
     hash: str
     matrix: npt.NDArray[np.uint8]
     path: Path
-    signature: Signature
+    signature: FileSignature
 
     def get_round_bits(self, round: int) -> npt.NDArray[np.uint8]:
         """Return a round's participants as a bit mask with one bit per client. The schedule repeats at its end.
@@ -71,7 +71,7 @@ class SavedSchedule:
         return inode == self.signature[3] and (size, changed) != self.signature[:2]
 
 
-def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
+def write_schedule(path: str | Path, process: ParticipationProcess, rounds: int) -> str:
     """Write rounds 1..`rounds` of a participation process to `path` atomically, and return the schedule's hash."""
     path = Path(path)
     clients = process.num_clients
@@ -116,9 +116,9 @@ def read_schedule(path: str | Path) -> SavedSchedule:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
-def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: Signature) -> SavedSchedule:
+def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: FileSignature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
-        SCHEDULE_FORMAT.check(int(_read_scalar(archive, KEY)), path)
+        SCHEDULE_FORMAT.check_version(int(_read_scalar(archive, KEY)), path)
     if "step_s.npy" in archive.namelist():
         raise ScenarioError(f"{path}: is the schedule of a buffered server; use it as `server.file`")
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
@@ -198,7 +198,7 @@ def _open_atomically(path: Path) -> Iterator[IO[bytes]]:
     """Open a temporary file that replaces `path` on success and is removed on failure."""
     if path.is_dir():
         raise ScenarioError(f"--out {path}: is a folder; name a file, e.g. {path / 'schedule.npz'}")
-    partial = path.with_name(f".{path.name}.{os.getpid()}{TEMPORARY}")
+    partial = path.with_name(f".{path.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
     with reporting_disk_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:

@@ -14,19 +14,24 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, compute_label_correlations, label_shares
-from fedsim.system.plot_style import INK, SOFT, STYLE, set_plain_log_ticks
+from fedsim.participation.schedules.statistics import (
+    Counts,
+    ScheduleSummary,
+    compute_label_correlations,
+    compute_label_shares,
+)
+from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR, set_plain_log_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREEN = "#0072B2", "#E69F00", "#009E73"
-PICTURE_STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
-NOTE: dict[str, Any] = {"loc": "right", "fontsize": 8.5, "fontweight": "normal", "color": "#6A6A6A"}
+PLOT_STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
+NOTE_STYLE: dict[str, Any] = {"loc": "right", "fontsize": 8.5, "fontweight": "normal", "color": "#6A6A6A"}
 
 
-def write_pictures(
+def write_schedule_plots(
     folder: Path, title: str, summary: ScheduleSummary, label_counts: Counts | None, rates: Vector
 ) -> list[Path]:
     """Save the plots of a participation schedule, separately and together as participation.png. Return the paths.
@@ -35,12 +40,12 @@ def write_pictures(
     The plot of the labels is omitted if the data has no labels.
     """
     panels: dict[str, Callable[[Axes], None]] = {
-        "presence": partial(draw_presence, summary=summary),
-        "cohorts": partial(draw_cohorts, summary=summary),
-        "gaps": partial(draw_gaps, summary=summary),
+        "presence": partial(draw_participation_heat_map, summary=summary),
+        "cohorts": partial(draw_cohort_sizes, summary=summary),
+        "gaps": partial(draw_gap_histogram, summary=summary),
     }
     if label_counts is not None and label_counts.shape[1] > 1:
-        panels["labels"] = partial(draw_labels, label_counts=label_counts, rates=rates)
+        panels["labels"] = partial(draw_label_distribution, label_counts=label_counts, rates=rates)
     layout = [["presence", "cohorts"], ["gaps", "labels" if "labels" in panels else "gaps"]]
     return save_panels(folder, title, panels, layout, height=7.6, width_ratios=[1.1, 1.0])
 
@@ -52,7 +57,7 @@ def save_panels(
     from matplotlib import rc_context
 
     folder.mkdir(parents=True, exist_ok=True)
-    with rc_context(PICTURE_STYLE):
+    with rc_context(PLOT_STYLE):
         figures = {"participation": create_figure(12, height)}
         figures["participation"].suptitle(title, x=0.012, ha="left", fontsize=14, fontweight="bold")
         overview = figures["participation"].subplot_mosaic(layout, **ratios)
@@ -82,18 +87,18 @@ def add_horizontal_grid(axes: Axes) -> None:
     axes.set_axisbelow(True)
 
 
-def draw_presence(axes: Axes, summary: ScheduleSummary) -> None:
+def draw_participation_heat_map(axes: Axes, summary: ScheduleSummary) -> None:
     """Draw a heat map of participation by client and round. In a large schedule, each cell is an average."""
     from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import MaxNLocator
 
     ramp = LinearSegmentedColormap.from_list("presence", ["#FFFFFF", "#CFE3F1", "#56A0D3", "#00508A", "#002B4F"])
-    exact = summary.presence.shape == (summary.num_clients, summary.rounds)
+    exact = summary.heat_map.shape == (summary.num_clients, summary.rounds)
     # Scale to the largest value, because block averages may all be too small to see.
-    top = 1.0 if exact else float(summary.presence.max()) or 1.0
+    top = 1.0 if exact else float(summary.heat_map.max()) or 1.0
     extent = (0.5, summary.rounds + 0.5, summary.num_clients - 0.5, -0.5)
     image = axes.imshow(
-        summary.presence, aspect="auto", interpolation="nearest", cmap=ramp, vmin=0, vmax=top, extent=extent
+        summary.heat_map, aspect="auto", interpolation="nearest", cmap=ramp, vmin=0, vmax=top, extent=extent
     )
     axes.spines[:].set_visible(True)
     axes.set(xlabel="round", ylabel="client", title="Participants")
@@ -103,36 +108,38 @@ def draw_presence(axes: Axes, summary: ScheduleSummary) -> None:
     if not exact:
         bar = axes.figure.colorbar(image, ax=axes, pad=0.02, fraction=0.05)
         bar.outline.set_visible(False)
-        axes.set_title(_describe_cell_size(summary), **NOTE)
+        axes.set_title(_describe_cell_size(summary), **NOTE_STYLE)
 
 
 def _describe_cell_size(summary: ScheduleSummary) -> str:
     clients, rounds = (
-        -(-summary.num_clients // summary.presence.shape[0]),
-        -(-summary.rounds // summary.presence.shape[1]),
+        -(-summary.num_clients // summary.heat_map.shape[0]),
+        -(-summary.rounds // summary.heat_map.shape[1]),
     )
     of_clients = f"{clients:,} clients" if clients > 1 else "1 client"
     of_rounds = f"{rounds:,} rounds" if rounds > 1 else "1 round"
     return f"each cell averages {of_clients} x {of_rounds}"
 
 
-def draw_cohorts(axes: Axes, summary: ScheduleSummary) -> None:
+def draw_cohort_sizes(axes: Axes, summary: ScheduleSummary) -> None:
     """Draw the cohort size per round, its expected value, and markers for empty rounds."""
     rounds = np.arange(1, summary.rounds + 1)
-    edges, low, high, middle = _bin_rounds(summary.sizes.astype(np.float64))
+    edges, low, high, middle = _bin_rounds(summary.cohort_sizes.astype(np.float64))
     if len(edges) < summary.rounds:
         axes.fill_between(edges, low, high, color=BLUE, alpha=0.25, lw=0, label="smallest to largest")
         axes.plot(edges, middle, color=BLUE, lw=1.4, label="mean")
     else:
-        axes.plot(rounds, summary.sizes, color=BLUE, lw=1.2, marker="." if summary.rounds <= 80 else "", label="cohort")
+        axes.plot(
+            rounds, summary.cohort_sizes, color=BLUE, lw=1.2, marker="." if summary.rounds <= 80 else "", label="cohort"
+        )
     if summary.probabilities is not None:
         axes.axhline(float(summary.probabilities.sum()), color=ORANGE, lw=1.6, ls="--", label="expected")
-    empty = rounds[summary.sizes == 0]
+    empty = rounds[summary.cohort_sizes == 0]
     if empty.size:
-        marks = axes.plot(empty, np.zeros(empty.size), ls="", marker="v", ms=6, color=INK, zorder=5)
+        marks = axes.plot(empty, np.zeros(empty.size), ls="", marker="v", ms=6, color=TEXT_COLOR, zorder=5)
         marks[0].set(clip_on=False, label=f"empty ({empty.size:,})")
     axes.set(xlabel="round", ylabel="clients", title="Cohort size", xlim=(1, max(summary.rounds, 2)))
-    axes.set_ylim(0, max(float(summary.sizes.max()), 1.0) * 1.18)
+    axes.set_ylim(0, max(float(summary.cohort_sizes.max()), 1.0) * 1.18)
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.6g}")
     add_horizontal_grid(axes)
     axes.legend(loc="upper right", ncols=4, borderaxespad=0.1, handlelength=1.6, columnspacing=1.2)
@@ -147,29 +154,35 @@ def _bin_rounds(values: Vector, max_bins: int = 400) -> tuple[Vector, Vector, Ve
     return np.array(middle), low, high, mean
 
 
-def draw_gaps(axes: Axes, summary: ScheduleSummary) -> None:
+def draw_gap_histogram(axes: Axes, summary: ScheduleSummary) -> None:
     """Draw a histogram of the number of rounds between consecutive participations of a client."""
     from matplotlib.ticker import MaxNLocator
 
     axes.set(xlabel="rounds between a client's participations", ylabel="share of gaps", title="Gaps")
-    total = int(summary.gaps.sum())
+    total = int(summary.gap_histogram.sum())
     if total == 0:
         axes.text(
-            0.5, 0.5, "no client participated twice", ha="center", va="center", transform=axes.transAxes, color=SOFT
+            0.5,
+            0.5,
+            "no client participated twice",
+            ha="center",
+            va="center",
+            transform=axes.transAxes,
+            color=AXIS_COLOR,
         )
         axes.set(xticks=[], yticks=[])
         return
-    longest = int(np.flatnonzero(summary.gaps)[-1])
-    shares = summary.gaps[1 : longest + 1] / total
+    longest = int(np.flatnonzero(summary.gap_histogram)[-1])
+    shares = summary.gap_histogram[1 : longest + 1] / total
     width = max(1, -(-longest // 60))
     bars = np.add.reduceat(shares, np.arange(0, longest, width))
     starts = 1 + width * np.arange(len(bars))
     axes.bar(starts + (width - 1) / 2, bars, width=0.86 * width, color=GREEN)
     axes.set_xlim(0.5 - 0.2 * width, starts[-1] + width - 0.5 + 0.2 * width)
     if width > 1:
-        axes.set_title(f"bin width: {width} rounds", **NOTE)
+        axes.set_title(f"bin width: {width} rounds", **NOTE_STYLE)
     mean = float((np.arange(1, longest + 1) * shares).sum())
-    axes.axvline(mean, color=INK, lw=1.2, ls=":")
+    axes.axvline(mean, color=TEXT_COLOR, lw=1.2, ls=":")
     right = mean < 0.7 * longest
     axes.annotate(
         f"mean {mean:.3g}",
@@ -187,9 +200,9 @@ def draw_gaps(axes: Axes, summary: ScheduleSummary) -> None:
     add_horizontal_grid(axes)
 
 
-def draw_labels(axes: Axes, label_counts: Counts, rates: Vector) -> None:
+def draw_label_distribution(axes: Axes, label_counts: Counts, rates: Vector) -> None:
     """Plot each class's share of all data and of the participants' data, and its correlation with participation."""
-    overall, sampled = label_shares(rates, label_counts)
+    overall, sampled = compute_label_shares(rates, label_counts)
     correlations = compute_label_correlations(rates, label_counts)
     shown = np.arange(len(overall)) if len(overall) <= 20 else np.sort(np.argsort(-np.abs(sampled - overall))[:20])
     positions = np.arange(len(shown))
@@ -201,7 +214,13 @@ def draw_labels(axes: Axes, label_counts: Counts, rates: Vector) -> None:
         text = "" if np.isnan(value) else f"{value:+.2f}".replace("-", "\N{MINUS SIGN}")
         height = max(overall[label], sampled[label]) + 0.02 * top
         axes.text(
-            float(position), height, text, ha="center", va="bottom", fontsize=8.5 if len(shown) <= 12 else 7, color=INK
+            float(position),
+            height,
+            text,
+            ha="center",
+            va="bottom",
+            fontsize=8.5 if len(shown) <= 12 else 7,
+            color=TEXT_COLOR,
         )
     axes.set(xticks=positions, xticklabels=[str(label) for label in shown], xlabel="label", ylabel="share")
     axes.set_ylim(0, 1.28 * top)

@@ -16,28 +16,30 @@ def summarize_as_numbers(
 ) -> dict[str, Any]:
     """Return the statistics of a participation schedule as a dict for JSON, with None for undefined values."""
     expected = summary.probabilities
-    observed = summary.rates
-    gap_lengths, num_gaps = np.flatnonzero(summary.gaps), summary.gaps.sum()
+    observed = summary.participation_rates
+    gap_lengths, num_gaps = np.flatnonzero(summary.gap_histogram), summary.gap_histogram.sum()
     numbers: dict[str, Any] = {
         "clients": summary.num_clients,
         "rounds": summary.rounds,
         "cohort_expected": None if expected is None else float(expected.sum()),
-        "cohort_mean": float(summary.sizes.mean()),
-        "cohort_min": int(summary.sizes.min()),
-        "cohort_max": int(summary.sizes.max()),
-        "empty_probability": summary.empty_probability,
-        "empty_rounds": int((summary.sizes == 0).sum()),
+        "cohort_mean": float(summary.cohort_sizes.mean()),
+        "cohort_min": int(summary.cohort_sizes.min()),
+        "cohort_max": int(summary.cohort_sizes.max()),
+        "empty_probability": summary.empty_round_probability,
+        "empty_rounds": int((summary.cohort_sizes == 0).sum()),
         "p_asked": None if expected is None else _summarize_spread(expected),
         "p_realised": _summarize_spread(observed),
         "p_largest_difference": None if expected is None else float(np.abs(observed - expected).max()),
-        "clients_never_seen": int((summary.taken == 0).sum()),
+        "clients_never_seen": int((summary.participation_counts == 0).sum()),
         "age_mean": float(summary.mean_age.mean()),
-        "age_worst": int(summary.worst_age.max()),
+        "age_worst": int(summary.max_age.max()),
         "tau_avg": float(summary.mean_age.mean()),
-        "tau_max": int(summary.worst_age.max()),
-        "run_present_mean": _replace_nan_with_none(summary.mean_run_present),
-        "run_away_mean": _replace_nan_with_none(summary.mean_run_away),
-        "gap_mean": float((np.arange(summary.rounds + 1) * summary.gaps).sum() / num_gaps) if num_gaps else None,
+        "tau_max": int(summary.max_age.max()),
+        "run_present_mean": _replace_nan_with_none(summary.mean_presence_length),
+        "run_away_mean": _replace_nan_with_none(summary.mean_absence_length),
+        "gap_mean": float((np.arange(summary.rounds + 1) * summary.gap_histogram).sum() / num_gaps)
+        if num_gaps
+        else None,
         "gap_median": _compute_gap_quantile(summary, 0.5),
         "gap_95": _compute_gap_quantile(summary, 0.95),
         "gap_max": int(gap_lengths[-1]) if gap_lengths.size else None,
@@ -79,16 +81,16 @@ def build_table_rows(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
     return table
 
 
-def gap_bins(summary: ScheduleSummary) -> list[tuple[str, float]]:
+def bin_participation_gaps(summary: ScheduleSummary) -> list[tuple[str, float]]:
     """Group the gaps between a client's participations into bins of 1, 2, 3-4, 5-8, ... rounds, with their shares."""
-    total = int(summary.gaps.sum())
+    total = int(summary.gap_histogram.sum())
     if total == 0:
         return []
-    longest = int(np.flatnonzero(summary.gaps)[-1])
+    longest = int(np.flatnonzero(summary.gap_histogram)[-1])
     bins, first, last = [], 1, 1
     while first <= longest:
         name = f"{first}" if first == last else f"{first}-{last}"
-        bins.append((name, float(summary.gaps[first : last + 1].sum()) / total))
+        bins.append((name, float(summary.gap_histogram[first : last + 1].sum()) / total))
         first, last = last + 1, 2 * last
     return bins
 
@@ -102,7 +104,7 @@ def _replace_nan_with_none(value: float) -> float | None:
 
 
 def _compute_gap_quantile(summary: ScheduleSummary, share: float) -> int | None:
-    summed = np.cumsum(summary.gaps)
+    summed = np.cumsum(summary.gap_histogram)
     return int(np.searchsorted(summed, share * summed[-1])) if summed[-1] else None
 
 

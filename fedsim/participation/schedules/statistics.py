@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Process
+from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Vector
 from fedsim.participation.processes.bernoulli import BernoulliProcess
 from fedsim.participation.processes.full import FullProcess
@@ -19,7 +19,7 @@ from fedsim.participation.processes.uniform import UniformProcess
 from fedsim.participation.select import SelectedProcess
 
 Counts = npt.NDArray[np.int64]
-BANDS, COLUMNS = 240, 480
+MAX_HEAT_MAP_ROWS, MAX_HEAT_MAP_COLUMNS = 240, 480
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,66 +28,66 @@ class ScheduleSummary:
 
     Attributes
     ----------
-    sizes : (R,) cohort sizes.
-    taken : (N,) the number of rounds in which each client took part.
-    gaps : (R + 1,) the histogram of rounds between consecutive participations; 1 means the very next round.
-    mean_age, worst_age : (R,) the mean and maximum over clients of the rounds since the last participation. A client
+    cohort_sizes : (R,) cohort sizes.
+    participation_counts : (N,) the number of rounds in which each client took part.
+    gap_histogram : (R + 1,) the histogram of rounds between consecutive participations; 1 means the very next round.
+    mean_age, max_age : (R,) the mean and maximum over clients of the rounds since the last participation. A client
         that has not taken part by round r has age r.
-    stayed : how often a client took part in two consecutive rounds.
-    left : how often a client took part in one round, but not in the next.
-    came : how often a client took part in one round, but not in the previous one.
-    presence : (bands, columns) the share of client-rounds present, binned to at most 240 bands of consecutive clients
+    num_stays : how often a client took part in two consecutive rounds.
+    num_departures : how often a client took part in one round, but not in the next.
+    num_returns : how often a client took part in one round, but not in the previous one.
+    heat_map : (bands, columns) the share of client-rounds present, binned to at most 240 bands of consecutive clients
         and 480 columns of consecutive rounds.
     probabilities : (N,) the probabilities that the process reports, or None.
-    empty_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
+    empty_round_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
     """
 
-    sizes: Counts
-    taken: npt.NDArray[np.int32]
-    gaps: Counts
+    cohort_sizes: Counts
+    participation_counts: npt.NDArray[np.int32]
+    gap_histogram: Counts
     mean_age: Vector
-    worst_age: Counts
-    stayed: int
-    left: int
-    came: int
-    presence: Vector
+    max_age: Counts
+    num_stays: int
+    num_departures: int
+    num_returns: int
+    heat_map: Vector
     probabilities: Vector | None
-    empty_probability: float | None
+    empty_round_probability: float | None
 
     @property
     def num_clients(self) -> int:
         """The total number of clients."""
-        return len(self.taken)
+        return len(self.participation_counts)
 
     @property
     def rounds(self) -> int:
         """The number of rounds."""
-        return len(self.sizes)
+        return len(self.cohort_sizes)
 
     @property
-    def rates(self) -> Vector:
+    def participation_rates(self) -> Vector:
         """The observed fraction of rounds in which each client took part."""
-        return self.taken / self.rounds
+        return self.participation_counts / self.rounds
 
     @property
-    def mean_run_present(self) -> float:
+    def mean_presence_length(self) -> float:
         """The mean number of consecutive rounds in which a client takes part, or NaN if no client ever left.
 
         It is estimated as 1 / P(leaving), so that streaks that the last round cuts off do not bias it.
         """
-        return (self.stayed + self.left) / self.left if self.left else float("nan")
+        return (self.num_stays + self.num_departures) / self.num_departures if self.num_departures else float("nan")
 
     @property
-    def mean_run_away(self) -> float:
+    def mean_absence_length(self) -> float:
         """The mean number of consecutive rounds in which a client is absent, or NaN if no client ever returned."""
-        away = self.num_clients * (self.rounds - 1) - self.stayed - self.left
-        return away / self.came if self.came else float("nan")
+        away = self.num_clients * (self.rounds - 1) - self.num_stays - self.num_departures
+        return away / self.num_returns if self.num_returns else float("nan")
 
 
-def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
+def summarize_process(process: ParticipationProcess, rounds: int) -> ScheduleSummary:
     """Run a participation process through rounds 1..`rounds` and return its statistics."""
     clients = process.num_clients
-    bands, columns = min(clients, BANDS), min(rounds, COLUMNS)
+    bands, columns = min(clients, MAX_HEAT_MAP_ROWS), min(rounds, MAX_HEAT_MAP_COLUMNS)
     sizes, worst = np.zeros(rounds, np.int64), np.zeros(rounds, np.int64)
     mean_age, gaps = np.zeros(rounds), np.zeros(rounds + 1, np.int64)
     taken, last = np.zeros(clients, np.int32), np.zeros(clients, np.int32)
@@ -114,17 +114,17 @@ def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
         presence[:, (round - 1) * columns // rounds] += np.bincount(cohort * bands // clients, minlength=bands)
     presence /= np.outer(_compute_bin_sizes(clients, bands), _compute_bin_sizes(rounds, columns))
     return ScheduleSummary(
-        sizes=sizes,
-        taken=taken,
-        gaps=gaps,
+        cohort_sizes=sizes,
+        participation_counts=taken,
+        gap_histogram=gaps,
         mean_age=mean_age,
-        worst_age=worst,
-        stayed=stayed,
-        left=int(sizes[:-1].sum()) - stayed,
-        came=int(sizes[1:].sum()) - stayed,
-        presence=presence,
+        max_age=worst,
+        num_stays=stayed,
+        num_departures=int(sizes[:-1].sum()) - stayed,
+        num_returns=int(sizes[1:].sum()) - stayed,
+        heat_map=presence,
         probabilities=process.probabilities,
-        empty_probability=_compute_empty_probability(process),
+        empty_round_probability=_compute_empty_probability(process),
     )
 
 
@@ -142,7 +142,7 @@ def compute_label_correlations(rates: Vector, label_counts: Counts) -> Vector:
     return correlations
 
 
-def label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
+def compute_label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
     """Return each class's share of all examples, and its share when clients are weighted by participation rate."""
     total = label_counts.sum(axis=0)
     seen = rates @ label_counts
@@ -155,7 +155,7 @@ def _compute_bin_sizes(total: int, parts: int) -> Vector:
     return np.diff(edges).astype(np.float64)
 
 
-def _compute_empty_probability(process: Process) -> float | None:
+def _compute_empty_probability(process: ParticipationProcess) -> float | None:
     if isinstance(process, SelectedProcess):
         return _compute_empty_probability(process.inner)  # the sample is empty only if no client is available
     if isinstance(process, FullProcess | UniformProcess):

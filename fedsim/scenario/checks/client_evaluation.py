@@ -4,73 +4,78 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalWork
-from fedsim.core.client_work import OwnWork
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_work import BuiltInTraining
 from fedsim.metrics.registry import get_metric_definition
-from fedsim.scenario.checks.triggers import Found, about
-from fedsim.scenario.sections import Evaluate
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.sections import EvaluationConfig
 from fedsim.task import LearningTask
 
-KEY = ("evaluate", "clients")
+CLIENTS_KEY = ("evaluate", "clients")
 
 
-@about("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
-def check_personal_epochs(evaluate: Evaluate) -> Found:
+@register_check("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
+def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterator:
     """Require `evaluate.clients` if an option is set that extends per-client evaluation, such as `held_out`."""
     if evaluate.clients is None:
         key = next(key for key in ("personal_epochs", "last_seen", "held_out") if getattr(evaluate, key))
-        yield KEY, f"is required with {key}; give `all` or a number of clients"
+        yield CLIENTS_KEY, f"is required with {key}; give `all` or a number of clients"
 
 
-@about("evaluate.clients")
-def check_evaluated_clients(evaluate: Evaluate, data: Any) -> Found:
+@register_check("evaluate.clients")
+def check_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> ProblemIterator:
     """Reject per-client evaluation if the dataset has no examples, or has fewer clients than are requested."""
     if data.dataset == "quadratic":
-        yield KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
+        yield CLIENTS_KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
     elif isinstance(evaluate.clients, int) and data.num_clients is not None and evaluate.clients > data.num_clients:
         yield (
-            KEY,
+            CLIENTS_KEY,
             f"must not exceed the number of clients ({data.num_clients}), got {evaluate.clients}; use `all` to "
             "evaluate every client",
         )
 
 
-@about("evaluate.clients")
-def check_global_model_exists(evaluate: Evaluate, strategy: Any) -> Found:
+@register_check("evaluate.clients")
+def check_global_model_exists(evaluate: EvaluationConfig, strategy: Any) -> ProblemIterator:
     """Reject per-client evaluation in decentralized (gossip) training, which has no global model."""
     if strategy.name == "gossip":
-        yield KEY, "gossip has no global model; the nodes' models are reported as node_accuracy_mean and similar"
+        yield (
+            CLIENTS_KEY,
+            "gossip has no global model; the nodes' models are reported as node_accuracy_mean and similar",
+        )
 
 
-@about("evaluate.clients")
-def check_metric_exists(evaluate: Evaluate, task: LearningTask | None) -> Found:
+@register_check("evaluate.clients")
+def check_metric_exists(evaluate: EvaluationConfig, task: LearningTask | None) -> ProblemIterator:
     """Require at least one entry in `task.metrics` for per-client evaluation, which uses the first one."""
     if task is not None and task.metrics == ():
-        yield KEY, "uses the first of task.metrics, which is empty; add a metric"
+        yield CLIENTS_KEY, "uses the first of task.metrics, which is empty; add a metric"
 
 
-@about("evaluate.clients")
-def check_evaluation_custom_training(evaluate: Evaluate, client: LocalWork) -> Found:
+@register_check("evaluate.clients")
+def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject per-client evaluation with a Flower app, and fine-tuning before evaluation with custom training."""
     if client.app is not None:
-        yield KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"
-    elif evaluate.personal_epochs is not None and not isinstance(client.work, OwnWork):
+        yield CLIENTS_KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"
+    elif evaluate.personal_epochs is not None and not isinstance(client.work, BuiltInTraining):
         text = "is not available with a custom client.work, which sets its own number of epochs"
         yield ("evaluate", "personal_epochs"), text
 
 
-@about("evaluate.held_out")
-def check_held_out_arrivals(server: Any) -> Found:
+@register_check("evaluate.held_out")
+def check_held_out_arrivals(server: Any) -> ProblemIterator:
     """Reject held-out clients if an asynchronous server replays a fixed list of client arrivals."""
     if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
         yield ("evaluate", "held_out"), "cannot change a fixed list of arrivals; leave the clients out of that list"
 
 
-@about("stop.metric")
-def check_stop_client_metric(evaluate: Evaluate, stop: Any, personal: Any, model: Any, client: LocalWork) -> Found:
+@register_check("stop.metric")
+def check_stop_client_metric(
+    evaluate: EvaluationConfig, stop: Any, personal: Any, model: Any, client: LocalTrainingConfig
+) -> ProblemIterator:
     """Reject early stopping on a per-client metric if the evaluation that computes it is not enabled."""
     metric = get_metric_definition(stop.metric)
-    personalized = personal is not None or model.private_patterns or model.buffer_mode == "local"
+    personalized = personal is not None or model.private_tensor_patterns or model.buffer_mode == "local"
     keys = {"own": "clients", "deciles": "clients", "last_seen": "last_seen", "held_out": "held_out"}
     keys["personal"] = "clients" if personalized or client.work.personalizes else "personal_epochs"
     needed = (keys[condition] for condition in (() if metric is None else metric.when) if condition in keys)
@@ -78,8 +83,8 @@ def check_stop_client_metric(evaluate: Evaluate, stop: Any, personal: Any, model
         yield ("stop", "metric"), f"{stop.metric} is never measured in this run: give `evaluate.{missing}`"
 
 
-@about("validation")
-def check_validation_split(validation: Any, data: Any, client: LocalWork) -> Found:
+@register_check("validation")
+def check_validation_split(validation: Any, data: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject a validation split if fedsim has no training examples from which to hold it out."""
     if data.dataset == "quadratic":
         yield ("validation",), "quadratic has no examples to hold out; test_loss is the objective itself"

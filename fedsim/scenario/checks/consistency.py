@@ -12,24 +12,24 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim import optimizers
-from fedsim.core import LocalWork, ScenarioError, Strategy, World
+from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Strategy
 from fedsim.core.clusters import ClusterRule
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.strategy.clusters import check_inner_rules
-from fedsim.scenario.checks.triggers import Found, about, get_defaults, list_checks
+from fedsim.scenario.checks.triggers import ProblemIterator, get_defaults, list_checks, register_check
 from fedsim.scenario.messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000
 """The maximum number of clients. One round of a schedule, at one bit per client, then takes 12 MB."""
-LARGEST = 3.4028234663852886e38
-SMALLEST = 2.0**-149
+FLOAT32_MAX = 3.4028234663852886e38
+FLOAT32_MIN_POSITIVE = 2.0**-149
 """The smallest positive float32. Values up to half of it round to zero."""
 _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
 """Keys whose values are never converted to float32."""
 
 
-def check_across_sections(sections: Mapping[str, Any]) -> Found:
+def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
     """Run every check that applies to a scenario's valid sections, and yield (key path, error message) pairs."""
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
@@ -43,53 +43,55 @@ def check_across_sections(sections: Mapping[str, Any]) -> Found:
         yield from check_inner_rules(sections, partial(_run_checks, each=False))
 
 
-def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
+def _run_checks(sections: Mapping[str, Any], *, each: bool) -> ProblemIterator:
     """Run the checks whose triggers match the scenario. With `each`, run only the checks that apply per strategy."""
     for check in list_checks():
-        if (each and not check.each) or any(name not in sections for name in check.needs):
+        if (each and not check.for_each_strategy) or any(name not in sections for name in check.required_sections):
             continue
-        for trigger in check.topics:
+        for trigger in check.triggers:
             config: Any = sections.get(trigger.section)
             value = getattr(config, trigger.key, None) if trigger.key else config
             if trigger.is_method and value is not None:
                 # Call the method only on a concrete strategy. Skipping the base classes is faster.
                 value = None if value.__module__ == Strategy.__module__ else value()
-            if trigger.word:
-                triggered = value == trigger.word
+            if trigger.value:
+                triggered = value == trigger.value
             elif trigger.key:
                 kind: type = type(config)
                 triggered = bool(value) and value != get_defaults(kind).get(trigger.key)
             else:
                 triggered = config is not None
             if triggered:
-                yield from check.asks(*(sections[name] for name in check.needs))
+                yield from check.function(*(sections[name] for name in check.required_sections))
                 break
 
 
-def ask_config(section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None) -> Found:
+def run_config_check(
+    section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None
+) -> ProblemIterator:
     """Run a config object's own validation against the clients or input files, and yield (key path, message).
 
-    `check` is called with `context`. The default is the config's method `problems_in`.
+    `check` is called with `context`. The default is the config's method `find_problems_in`.
     """
     try:
-        problems = list((check or config.problems_in)(context))
+        problems = list((check or config.find_problems_in)(context))
     except (OSError, ValueError, ScenarioError) as error:
         problems = [("", f"cannot be checked: {getattr(error, 'strerror', None) or error}")]
     yield from (((section, *filter(None, key.split("."))), message) for key, message in problems)
 
 
-@about("participation")
-def check_participation_fits_population(data: Any, participation: Participation, folder: str) -> Found:
+@register_check("participation")
+def check_participation_fits_population(data: Any, participation: Participation, folder: str) -> ProblemIterator:
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if data.num_clients is not None:
-        world = World(0, data.num_clients, folder=folder)
-        yield from ask_config("participation", participation, world, participation.misfits)
+        world = EnvironmentInfo(0, data.num_clients, folder=folder)
+        yield from run_config_check("participation", participation, world, participation.find_population_problems)
 
 
-@about("strategy.needs_probabilities()", each=True)
+@register_check("strategy.needs_probabilities()", for_each_strategy=True)
 def check_probabilities_are_known(
     data: Any, participation: Participation, devices: Devices | None, strategy: Any, folder: str
-) -> Found:
+) -> ProblemIterator:
     """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
     if devices is not None and devices.can_drop_clients:
         reason = "the probability of replying in time also depends on the devices"
@@ -109,8 +111,11 @@ def _are_probabilities_unknown(data: Any, participation: Participation, folder: 
     # Use placeholder labels and a small population: neither decides whether the probabilities are known. Fall back
     # to the true size if the config lists individual clients.
     for size in (min(count, 1000), count):
-        world = World(0, size, partial(_make_placeholder_labels, size), folder)
-        if not any(True for _ in ask_config("participation", participation, world, participation.misfits)):
+        world = EnvironmentInfo(0, size, partial(_make_placeholder_labels, size), folder)
+        if not any(
+            True
+            for _ in run_config_check("participation", participation, world, participation.find_population_problems)
+        ):
             return _get_process_probabilities(participation, world) is None
     return False
 
@@ -119,42 +124,42 @@ def _make_placeholder_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
-def _get_process_probabilities(participation: Participation, world: World) -> Any:
+def _get_process_probabilities(participation: Participation, world: EnvironmentInfo) -> Any:
     try:
         return participation.process(world).probabilities
     except ScenarioError:  # This separate error is reported when the run is assembled.
         return ()
 
 
-@about("client")
-def check_client_optimizer(client: LocalWork) -> Found:
+@register_check("client")
+def check_client_optimizer(client: LocalTrainingConfig) -> ProblemIterator:
     """Check that the client optimizer exists and that no option of another optimizer is set."""
     yield from ((("client", key), message) for key, message in _check_optimizer(client))
 
 
 @lru_cache(maxsize=64)
-def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
-    known, defaults = optimizers.catalogue(), get_defaults(LocalWork)
+def _check_optimizer(client: LocalTrainingConfig) -> tuple[tuple[str, str], ...]:
+    known, defaults = optimizers.get_catalog(), get_defaults(LocalTrainingConfig)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
-    own_options, problems = optimizers.options(known[client.optimizer]), []
-    for key in dict.fromkeys(name for cls in known.values() for name in optimizers.options(cls)):
+    own_options, problems = optimizers.list_optimizer_options(known[client.optimizer]), []
+    for key in dict.fromkeys(name for cls in known.values() for name in optimizers.list_optimizer_options(cls)):
         if key not in own_options and getattr(client, key) != defaults[key]:
-            owners = [owner for owner, cls in known.items() if key in optimizers.options(cls)]
+            owners = [owner for owner, cls in known.items() if key in optimizers.list_optimizer_options(cls)]
             listed = " and ".join(part for part in (", ".join(owners[:-1]), owners[-1]) if part)
             problems.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own_options)}"))
-    return (*problems, *optimizers.chosen(client).problems())
+    return (*problems, *optimizers.create_optimizer(client).find_problems())
 
 
-@about("client")
-def check_client_fits_float32(client: LocalWork) -> Found:
+@register_check("client")
+def check_client_fits_float32(client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client:` settings that would become zero or infinite in float32, the precision of training."""
     yield from check_float32_range(client, ("client",))
 
 
-@about("strategy", each=True)
-def check_strategy_fits_float32(strategy: Any) -> Found:
+@register_check("strategy", for_each_strategy=True)
+def check_strategy_fits_float32(strategy: Any) -> ProblemIterator:
     """Reject strategy settings that would become zero or infinite in float32."""
     yield from check_float32_range(strategy, ("strategy",))
 
@@ -162,13 +167,18 @@ def check_strategy_fits_float32(strategy: Any) -> Found:
 def check_float32_range(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, message) for every number in a config that is outside the range of float32.
 
-    >>> list(check_float32_range(LocalWork(lr=1e39)))
+    >>> list(check_float32_range(LocalTrainingConfig(lr=1e39)))
     [(('lr',), 'must be within the range of float32 (magnitudes from 1.4e-45 to 3.4e+38), got 1e+39')]
     """
-    if isinstance(config, float) and config and isfinite(config) and not SMALLEST / 2 < abs(config) <= LARGEST:
+    if (
+        isinstance(config, float)
+        and config
+        and isfinite(config)
+        and not FLOAT32_MIN_POSITIVE / 2 < abs(config) <= FLOAT32_MAX
+    ):
         yield (
             path,
-            f"must be within the range of float32 (magnitudes from {SMALLEST:.2g} to {LARGEST:.2g}), got {config:g}",
+            f"must be within the range of float32 (magnitudes from {FLOAT32_MIN_POSITIVE:.2g} to {FLOAT32_MAX:.2g}), got {config:g}",
         )
     elif is_dataclass(config):
         for field in fields(config):

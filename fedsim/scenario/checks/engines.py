@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalWork
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.core import LocalTrainingConfig
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.scenario.sections import DEFAULT_NODES, MemoryOptions
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 
-@about("engine.nodes")
-def check_node_count(data: Any, engine: Any) -> Found:
+@register_check("engine.nodes")
+def check_node_count(data: Any, engine: Any) -> ProblemIterator:
     """Reject an `engine.nodes` (the number of client groups) that exceeds the number of clients."""
     if data.num_clients is not None and engine.nodes > data.num_clients:
         yield ("engine", "nodes"), f"must not exceed the number of clients ({data.num_clients}), got {engine.nodes}"
 
 
-@about("engine.hosts")
-def check_host_count(data: Any, engine: Any) -> Found:
+@register_check("engine.hosts")
+def check_host_count(data: Any, engine: Any) -> ProblemIterator:
     """Reject more worker processes (`engine.hosts`) than the default number of client groups (`engine.nodes`)."""
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
@@ -29,16 +29,16 @@ def check_host_count(data: Any, engine: Any) -> Found:
         yield ("engine", "hosts"), text
 
 
-@about("engine.kind=flower")
-def check_flower_gossip(engine: Any, strategy: Any) -> Found:
+@register_check("engine.kind=flower")
+def check_flower_gossip(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject decentralized (gossip) training on Flower's engine, where clients cannot message each other."""
     if strategy.name == "gossip":
         text = "Flower's engine sends models only to the server, but gossip sends them between nodes; use serial or ray"
         yield ("engine", "kind"), text
 
 
-@about("engine.kind=flower")
-def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> Found:
+@register_check("engine.kind=flower")
+def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> ProblemIterator:
     """Reject `memory.tier: disk` on Flower's engine, which keeps stored client updates in its `Context` objects."""
     if memory.tier == "disk":
         yield (
@@ -47,15 +47,15 @@ def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> Found:
         )
 
 
-@about("engine.kind=flower")
-def check_flower_probe(engine: Any, probe: Any) -> Found:
+@register_check("engine.kind=flower")
+def check_flower_probe(engine: Any, probe: Any) -> ProblemIterator:
     """Reject the bias and variance probe on Flower's engine, whose messages cannot carry the probe's requests."""
     if probe is not None:
         yield ("probe",), "is not available on Flower's engine; use serial or ray, which give the same results"
 
 
-@about("strategy.name=stock")
-def check_stock_node_count(strategy: Any, data: Any, engine: Any) -> Found:
+@register_check("strategy.name=stock")
+def check_flower_strategy_nodes(strategy: Any, data: Any, engine: Any) -> ProblemIterator:
     """Require one node per client for Flower's built-in strategies, which treat each node as one client."""
     count = data.num_clients
     given = count if count is None else engine.nodes or min(DEFAULT_NODES, count)
@@ -64,22 +64,22 @@ def check_stock_node_count(strategy: Any, data: Any, engine: Any) -> Found:
         yield ("engine", "nodes"), text
 
 
-@about("strategy.name=stock")
-def check_stock_engine(strategy: Any, engine: Any) -> Found:
+@register_check("strategy.name=stock")
+def check_flower_strategy_engine(strategy: Any, engine: Any) -> ProblemIterator:
     """Reject Flower's built-in strategies on Flower's engine, where their results may not be reproducible."""
     if engine.kind == "flower":
         yield ("engine", "kind"), "a built-in Flower strategy is not reproducible on Flower's engine; use serial or ray"
 
 
-@about("strategy.name=stock")
-def check_stock_checkpoint(strategy: Any, checkpoint: Any) -> Found:
+@register_check("strategy.name=stock")
+def check_flower_strategy_checkpoint(strategy: Any, checkpoint: Any) -> ProblemIterator:
     """Reject checkpoints with Flower's built-in strategies, whose state fedsim cannot save."""
     if checkpoint is not None:
         yield ("checkpoint",), "the state of a built-in Flower strategy cannot be saved; remove this section"
 
 
-@about("strategy.name=stock")
-def check_stock_proximal_mu(strategy: Any, client: LocalWork) -> Found:
+@register_check("strategy.name=stock")
+def check_flower_strategy_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject a `client.proximal_mu` that Flower's FedProx would override with the value in its messages."""
     sent = strategy.proximal_mu
     if sent is not None and client.proximal_mu not in (0.0, sent):
@@ -87,8 +87,8 @@ def check_stock_proximal_mu(strategy: Any, client: LocalWork) -> Found:
         yield ("client", "proximal_mu"), text
 
 
-@about("client.proximal_mu", each=True)
-def check_fedprox_has_one_mu(strategy: Any, client: LocalWork) -> Found:
+@register_check("client.proximal_mu", for_each_strategy=True)
+def check_duplicate_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client.proximal_mu` with the FedProx strategy, because the two proximal terms would add up."""
     if isinstance(strategy.rule, FedProx):
         text = (
@@ -97,15 +97,15 @@ def check_fedprox_has_one_mu(strategy: Any, client: LocalWork) -> Found:
         yield ("client", "proximal_mu"), text
 
 
-@about("client.carry_batches")
-def check_stock_carry_batches(strategy: Any, client: LocalWork) -> Found:
+@register_check("client.carry_batches")
+def check_flower_strategy_carry_batches(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client.carry_batches` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
         yield ("client", "carry_batches"), "clients of a built-in Flower strategy keep no state; remove this key"
 
 
-@about("model.buffers=local")
-def check_stock_buffers(model: Any, strategy: Any) -> Found:
+@register_check("model.buffers=local")
+def check_flower_strategy_buffers(model: Any, strategy: Any) -> ProblemIterator:
     """Reject `model.buffers: local` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
         text = f"clients keep no state under Flower's {strategy.flower}; use average or frozen, or strategy: "

@@ -5,54 +5,54 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.data.table import Table
 from fedsim.participation import Participation
-from fedsim.scenario.checks.consistency import ask_config, check_float32_range
+from fedsim.scenario.checks.consistency import check_float32_range, run_config_check
 from fedsim.scenario.checks.probe import walk_processes
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
-IMAGE_SIDES = {"digits": 8, "cifar": 32}
+IMAGE_SIZES = {"digits": 8, "cifar": 32}
 """The width and height of the images in pixels, for the datasets in which they are fixed."""
 
 
-@about("data.problems_in")
-def check_data_files(data: Any, folder: str) -> Found:
+@register_check("data.problems_in")
+def check_data_files(data: Any, folder: str) -> ProblemIterator:
     """Run the validation that a dataset config defines, for example that its files exist."""
-    yield from ask_config("data", data, folder)
+    yield from run_config_check("data", data, folder)
 
 
-@about("data.dataset=quadratic")
-def check_quadratic_needs_point(data: Any, model: Any) -> Found:
+@register_check("data.dataset=quadratic")
+def check_quadratic_dataset_model(data: Any, model: Any) -> ProblemIterator:
     """Require the model `point` for the dataset `quadratic`."""
     if model.name != "point":
         yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
 
 
-@about("data.dataset=quadratic")
-def check_quadratic_has_no_batches(client: LocalWork) -> Found:
+@register_check("data.dataset=quadratic")
+def check_quadratic_has_no_batches(client: LocalTrainingConfig) -> ProblemIterator:
     """Reject mixed precision, gradient accumulation and activation checkpointing for the `quadratic` dataset."""
-    if client.memory_option is not None:
-        yield ("client", client.memory_option), "does not apply to the dataset quadratic; remove this key"
+    if client.memory_saving_option is not None:
+        yield ("client", client.memory_saving_option), "does not apply to the dataset quadratic; remove this key"
 
 
-@about("model.name=point")
-def check_point_needs_quadratic(data: Any, model: Any) -> Found:
+@register_check("model.name=point")
+def check_point_model_dataset(data: Any, model: Any) -> ProblemIterator:
     """Require the dataset `quadratic` for the model `point`."""
     if data.dataset != "quadratic":
         yield ("model", "name"), f"the model point requires the dataset quadratic, got {data.dataset}"
 
 
-@about("model.name=point")
-def check_point_dimension(data: Any, model: Any) -> Found:
+@register_check("model.name=point")
+def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
     """Check that the `point` model starts with the same dimension as the centers of the `quadratic` dataset."""
     wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.starts[0])
     if wanted not in (None, given):
         yield ("model", "init"), f"has {given} numbers, but each center has {wanted}"
 
 
-@about("data.dataset=quadratic")
-def check_participation_labels(data: Any, participation: Participation) -> Found:
+@register_check("data.dataset=quadratic")
+def check_participation_labels(data: Any, participation: Participation) -> ProblemIterator:
     """Reject participation probabilities that depend on class labels if the dataset has no labels."""
     distributions = (
         getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation)
@@ -61,10 +61,10 @@ def check_participation_labels(data: Any, participation: Participation) -> Found
         yield ("participation", "probabilities"), "label_dirichlet needs a dataset with labels, and quadratic has none"
 
 
-@about("model.name=huggingface")
-def check_pretrained_model(data: Any, model: Any, folder: str) -> Found:
+@register_check("model.name=huggingface")
+def check_pretrained_model(data: Any, model: Any, folder: str) -> ProblemIterator:
     """Check the folder of a pretrained Hugging Face model, and that its head matches the columns of the dataset."""
-    yield from ask_config("model", model, folder)
+    yield from run_config_check("model", model, folder)
     if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
         return
     if not data.text_columns:
@@ -81,18 +81,18 @@ def check_pretrained_model(data: Any, model: Any, folder: str) -> Found:
         yield ("data", "label"), f"is required for {model.head}: name the column to predict"
 
 
-@about("data.text", "data.prompt")
-def check_text_has_tokenizer(data: Any, model: Any) -> Found:
+@register_check("data.text", "data.prompt")
+def check_text_has_tokenizer(data: Any, model: Any) -> ProblemIterator:
     """Require a model with a tokenizer if the dataset is a table with a text column."""
     if isinstance(data, Table) and model.name != "huggingface":
         text = "has no tokenizer for the table's text; use the model huggingface, or tokenize in a custom dataset"
         yield ("model", "name"), f"{model.name} {text}"
 
 
-@about("model.convolves")
-def check_image_size(data: Any, model: Any) -> Found:
+@register_check("model.convolves")
+def check_image_size(data: Any, model: Any) -> ProblemIterator:
     """Require large enough images for a convolutional model. Datasets from files are checked when they are loaded."""
-    smallest, side = model.smallest_side, IMAGE_SIDES.get(data.dataset)
+    smallest, side = model.min_image_side, IMAGE_SIZES.get(data.dataset)
     if data.dataset in ("synthetic", "quadratic"):
         yield ("model", "name"), f"{model.name} needs images, and {data.dataset} has none; use linear or mlp"
     elif side is not None and side < smallest:
@@ -100,45 +100,47 @@ def check_image_size(data: Any, model: Any) -> Found:
         yield ("model", "name"), f"{text}, but {data.dataset} has {side}x{side}"
 
 
-@about("model.convolves", "data.normalise", "client.augment")
-def check_channels_first(data: Any, model: Any, client: LocalWork, folder: str) -> Found:
+@register_check("model.convolves", "data.normalise", "client.augment")
+def check_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "image_problems_in"):
-        yield from ask_config("data", data, folder, data.image_problems_in)
+        yield from run_config_check("data", data, folder, data.find_image_problems_in)
 
 
-@about("data.scale_problems_in")
-def check_feature_scale(data: Any, model: Any, folder: str) -> Found:
+@register_check("data.scale_problems_in")
+def check_feature_scale(data: Any, model: Any, folder: str) -> ProblemIterator:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
-    yield from ask_config("data", data, folder, partial(data.scale_problems_in, tokens=model.tokens or model.brought))
+    yield from run_config_check(
+        "data", data, folder, partial(data.find_scale_problems_in, tokens=model.tokens or model.brought)
+    )
 
 
-@about("data.divide_by", "data.centers", "model.init")
-def check_data_fits_float32(data: Any, model: Any) -> Found:
+@register_check("data.divide_by", "data.centers", "model.init")
+def check_data_fits_float32(data: Any, model: Any) -> ProblemIterator:
     """Check that `model.init`, `data.centers` and `data.divide_by` are within the range of float32."""
     for name in ("divide_by", "centers"):
         yield from check_float32_range(getattr(data, name, None), ("data", name))
     yield from check_float32_range(getattr(model, "init", None), ("model", "init"))
 
 
-@about("data.normalise")
-def check_normalization_channels(data: Any) -> Found:
+@register_check("data.normalise")
+def check_normalization_channels(data: Any) -> ProblemIterator:
     """Require one normalization mean per image channel, if the dataset's number of channels is known."""
     channels, mean = getattr(data, "channels", None), getattr(data.normalise, "mean", None)
     if channels is not None and mean is not None and len(mean) != channels:
         yield ("data", "normalise", "mean"), f"give one number per channel: expected {channels}, got {len(mean)}"
 
 
-@about("client.augment")
-def check_augmentation(data: Any, client: LocalWork) -> Found:
+@register_check("client.augment")
+def check_augmentation(data: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject data augmentation for datasets without images. Datasets from files are checked when they are loaded."""
     if data.dataset in ("synthetic", "quadratic"):
         yield ("client", "augment"), f"needs images, and {data.dataset} has none; remove this key"
 
 
-@about("strategy.initialisation=independent")
-def check_independent_initialization(model: Any, strategy: Any) -> Found:
+@register_check("strategy.initialisation=independent")
+def check_independent_initialization(model: Any, strategy: Any) -> ProblemIterator:
     """Reject independently initialized client models if the initial weights are loaded from a file."""
-    if model.start_file is not None:
+    if model.initial_weights_source is not None:
         text = "independent models cannot all start from `model.init.file`; write initialisation: common"
         yield ("strategy", "initialisation"), text

@@ -6,7 +6,7 @@ from typing import Any
 
 from fedsim.metrics.registry import check_rankable, check_target_range, get_metric_definition
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.task import LearningTask
 
 
@@ -15,8 +15,8 @@ def _is_task_metric(name: str) -> bool:
     return definition is not None and definition.when == ("task",)
 
 
-@about("stop.metric")
-def check_stop_metric(stop: Any, task: LearningTask | None) -> Found:
+@register_check("stop.metric")
+def check_stop_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
     task_metrics = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in task_metrics}
@@ -34,8 +34,8 @@ def check_stop_metric(stop: Any, task: LearningTask | None) -> Found:
                 yield ("stop", *path), range_error
 
 
-@about("stop")
-def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Devices | None) -> Found:
+@register_check("stop")
+def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Devices | None) -> ProblemIterator:
     """Reject an early stopping condition on a quantity that this dataset, strategy or device setting never measures."""
     quadratic, gossip = data.dataset == "quadratic", strategy.name == "gossip"
     reason = None

@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.models.lora import find_lora
-from fedsim.models.starting import Weights
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.models.starting import WeightsFile
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
-METHOD = ("model", "lora", "method")
+METHOD_KEY = ("model", "lora", "method")
 _PERIODIC_CORRECTIONS = ("scaffnew", "amplified_scaffold")
 """The drift corrections that update the whole model in selected rounds only."""
 
 
-@about("model.lora")
-def check_lora_start(model: Any) -> Found:
+@register_check("model.lora")
+def check_lora_initialization(model: Any) -> ProblemIterator:
     """Reject initializers that would randomize the LoRA factor B, because round 0 must be the base model."""
     init = getattr(model, "init", "module")
-    if find_lora(model) is not None and init != "module" and not isinstance(init, Weights):
+    if find_lora(model) is not None and init != "module" and not isinstance(init, WeightsFile):
         text = f"{init} would reinitialize the LoRA adapters, but their factor B must start at zero"
         yield ("model", "init"), f"{text}; remove this key, or load the base with `init: {{file: ...}}`"
 
 
-@about("model.lora", each=True)
-def check_moving_base(model: Any, strategy: Any) -> Found:
+@register_check("model.lora", for_each_strategy=True)
+def check_exact_lora_aggregation(model: Any, strategy: Any) -> ProblemIterator:
     """Require linear aggregation for LoRA methods that add the aggregation error to the base weights."""
     lora = find_lora(model)
-    if lora is not None and lora.moves_base and (reason := _explain_inexact_aggregation(strategy)):
+    if lora is not None and lora.updates_base_weights and (reason := _explain_inexact_aggregation(strategy)):
         text = f"{lora.method} corrects the base weights so that the clients' models are aggregated exactly"
         yield ("strategy",), f"model.lora.method: {text}, but {reason}; use another strategy, or method: fedit or ffa"
 
@@ -36,7 +36,7 @@ def _explain_inexact_aggregation(strategy: Any) -> str | None:
     rule = strategy.rule
     if rule is None:
         return f"{strategy.name} has no server with known aggregation weights"
-    correction = rule.corrected_by()
+    correction = rule.get_correction()
     if not rule.linear or (correction is not None and not correction.linear):
         return f"the update of {strategy.name} is not linear in the clients' updates"
     if rule.server_optimizer is not None or rule.server_weight_decay:
@@ -46,16 +46,16 @@ def _explain_inexact_aggregation(strategy: Any) -> str | None:
     return None
 
 
-@about("model.lora", each=True)
-def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
+@register_check("model.lora", for_each_strategy=True)
+def check_frozen_factor_strategy(model: Any, strategy: Any) -> ProblemIterator:
     """Reject strategies that cannot keep one LoRA factor fixed for a round, as alternating methods require."""
     lora, rule = find_lora(model), strategy.rule
-    if lora is None or rule is None or lora.variant.paused(1) is None:
+    if lora is None or rule is None or lora.method_implementation.get_paused_factor(1) is None:
         return
-    name = getattr(rule.corrected_by(), "name", None)
+    name = getattr(rule.get_correction(), "name", None)
     if name in _PERIODIC_CORRECTIONS:
         reason = f"{name} must update both factors in certain rounds"
-    elif rule.keeps_models:
+    elif rule.has_client_models:
         reason = f"under {strategy.name} the clients start from their own models, which differ in both factors"
     else:
         return
@@ -63,23 +63,23 @@ def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
     yield ("strategy",), f"model.lora.method: {text}; use another strategy, or method: fedit or ffa"
 
 
-@about("model.lora")
-def check_paused_factor_with_custom_work(model: Any, client: LocalWork) -> Found:
+@register_check("model.lora")
+def check_frozen_factor_training(model: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject user-defined local training with a LoRA method that freezes one of the two factors in each round."""
     lora = find_lora(model)
-    if lora is not None and lora.variant.paused(1) and not client.ours:
+    if lora is not None and lora.method_implementation.get_paused_factor(1) and not client.uses_built_in_training:
         text = f"{lora.method} freezes a factor in each round, but client.work and client.app decide what they train"
-        yield METHOD, f"{text}; use the built-in training, or another method"
+        yield METHOD_KEY, f"{text}; use the built-in training, or another method"
 
 
-@about("model.lora", each=True)
-def check_private_factor(model: Any, strategy: Any, client: LocalWork) -> Found:
+@register_check("model.lora", for_each_strategy=True)
+def check_private_factor(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject gossip and zeroth-order training for a LoRA method that keeps one factor on the clients."""
     lora = find_lora(model)
-    if lora is None or lora.variant.private is None:
+    if lora is None or lora.method_implementation.private_factor is None:
         return
-    text = f"{lora.method} keeps {lora.variant.private} on the clients and sends the other factor to a server"
+    text = f"{lora.method} keeps {lora.method_implementation.private_factor} on the clients and sends the other factor to a server"
     if strategy.name == "gossip":
         yield ("strategy",), f"model.lora.method: {text}, but gossip has no server; use another strategy or method"
-    elif client.work.restores:
-        yield METHOD, f"{text}, but the scalars of {client.work.name} encode both factors; use another method"
+    elif client.work.sends_scalars:
+        yield METHOD_KEY, f"{text}, but the scalars of {client.work.name} encode both factors; use another method"

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import prod
 
-from fedsim.compression.none import Nothing
-from fedsim.core import Problem, Strategy, World
+from fedsim.compression.none import NoCompression
+from fedsim.core import EnvironmentInfo, Problem, Strategy
 from fedsim.data.table import Table
 from fedsim.data.text import Text
-from fedsim.scenario.checks.absence import explain_absence
+from fedsim.scenario.checks.absence import explain_no_updates
 from fedsim.scenario.checks.triggers import get_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
 from fedsim.scenario.tree import find_nearest_node
 
 
-def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
+def explain_missing_participants(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
     """Explain why a scenario would run without any participating client, if that is certain.
 
     Parameters
@@ -33,16 +33,16 @@ def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str,
     >>> from fedsim.scenario import from_dict
     >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
     ...                       "model": {"name": "linear"}, "participation": {"kind": "schedule", "cohorts": [[]]}})
-    >>> why_nobody(scenario)
+    >>> explain_missing_participants(scenario)
     ('participation', 'every listed cohort is empty')
     """
     count = num_clients if scenario.num_clients is None else scenario.num_clients
     # A buffered server waits for its updates, however many rounds that takes. Another check rejects it if none arrive.
-    if count is None or scenario.buffered is not None:
+    if count is None or scenario.buffered_server is not None:
         return None
-    world = World(scenario.seed, count, folder=scenario.folder)
+    world = EnvironmentInfo(scenario.seed, count, folder=scenario.folder)
     steps = scenario.client.local_steps
-    return explain_absence(scenario.participation, scenario.devices, steps, world, scenario.rounds)
+    return explain_no_updates(scenario.participation, scenario.devices, steps, world, scenario.rounds)
 
 
 def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -50,10 +50,10 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
     if probe is not None and probe.every > scenario.rounds:
         yield ("probe", "every"), f"the probe never runs, because the run ends after {scenario.rounds} rounds"
-    if isinstance(uplink, Nothing) and uplink.feedback != "none":
+    if isinstance(uplink, NoCompression) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
-    has_client_state = inner is not None and (inner.memories or inner.corrected_by() is not None)
+    has_client_state = inner is not None and (inner.memories or inner.get_correction() is not None)
     if not (rule.remembers or has_client_state or uplink or probe or scenario.compare):
         for key, default in get_defaults(MemoryOptions).items():
             # The states of a personalization method use the same storage tier, but are always float32.
@@ -75,7 +75,7 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
 
 def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, warning) for settings that act unexpectedly with a synchronous or an asynchronous server."""
-    server, rule = scenario.buffered, scenario.strategy.rule
+    server, rule = scenario.buffered_server, scenario.strategy.rule
     trace_s = getattr(scenario.participation, "round_s", None)
     if server is None:
         if rule is not None and rule.asynchronous:
@@ -100,7 +100,7 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
     variants = scenario.origin.variants if scenario.origin is not None else ()
     for variant in variants:
         for path, text in _find_ineffective_options(variant.scenario):
-            if ".".join(path) in variant.says:
+            if ".".join(path) in variant.overridden_keys:
                 yield ("compare", str(variant.position), *path), text
     rules, taken = scenario.compare or (), {variant.position for variant in variants}
     indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
@@ -110,25 +110,25 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
 
 def _has_character_tokens(data: object) -> bool:
     """Return whether a text dataset uses one token ID per character."""
-    return not data.holds_ids if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
+    return not data.is_token_id_file if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
 
 
 def _find_ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a warning if a scenario has a `sweep:` section, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
     if scenario.sweep or search is not None:
-        count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.how.trials
+        count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.options.trials
         unit = "runs" if search is None else "trials"
         yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {unit}"
 
 
-def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
+def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[Problem]:
     """Yield a warning, with its location, for each setting that is valid but probably unintended.
 
     Parameters
     ----------
     scenario : the scenario to check.
-    alone : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
+    single_run : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
 
     Yields
     ------
@@ -139,16 +139,16 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     >>> from fedsim.scenario import from_dict
     >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
     ...                       "model": {"name": "linear"}})
-    >>> list(warnings(scenario))
+    >>> list(find_warnings(scenario))
     []
     """
     if scenario.origin is None:
         return
-    empty_run = why_nobody(scenario)
+    empty_run = explain_missing_participants(scenario)
     notices = list(_find_ineffective_options(scenario))
-    notices += _find_ignored_sweep(scenario) if alone else _find_ineffective_compare_options(scenario)
+    notices += _find_ignored_sweep(scenario) if single_run else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
-        in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
+        in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
         notices += [(("data", key), text) for key, text in in_table]
     if scenario.model.name == "huggingface" and _has_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
@@ -157,5 +157,5 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
         section, reason = empty_run
         notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {reason}"))
     for path, text in notices:
-        location, origin = find_nearest_node(scenario.origin.tree, path).place, scenario.origin
+        location, origin = find_nearest_node(scenario.origin.tree, path).location, scenario.origin
         yield Problem(location.file or origin.file, location.line, location.column, ".".join(path), f"warning: {text}")

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import World
+from fedsim.core import EnvironmentInfo
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.redraw import is_independent_bernoulli
-from fedsim.participation.select import Select
-from fedsim.scenario.checks.consistency import ask_config
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.participation.select import ClientSelection
+from fedsim.scenario.checks.consistency import run_config_check
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
-@about("strategy.probabilities", each=True)
-def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
+@register_check("strategy.probabilities", for_each_strategy=True)
+def check_listed_probabilities_fit(data: Any, strategy: Any) -> ProblemIterator:
     """Check that a list in `strategy.probabilities` has one entry per client."""
     listed = strategy.probabilities
     if isinstance(listed, tuple) and data.num_clients not in (None, len(listed)):
@@ -25,32 +25,34 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
         )
 
 
-@about("strategy.problems_in", each=True)
-def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Found:
+@register_check("strategy.problems_in", for_each_strategy=True)
+def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if data.num_clients is not None:
-        yield from ask_config("strategy", strategy, World(0, data.num_clients, folder=folder))
+        yield from run_config_check("strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder))
 
 
-@about("devices")
+@register_check("devices")
 def check_devices_fit_population(
     data: Any, participation: Participation, devices: Devices | None, folder: str
-) -> Found:
+) -> ProblemIterator:
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
-    yield from ask_config("devices", devices, World(0, data.num_clients, folder=folder))
-    selection = participation.select if isinstance(participation.select, Select) else participation
-    size = selection.size if isinstance(selection, Select | Uniform) else 0
-    if devices.invited(size) > data.num_clients:
+    yield from run_config_check("devices", devices, EnvironmentInfo(0, data.num_clients, folder=folder))
+    selection = participation.select if isinstance(participation.select, ClientSelection) else participation
+    size = selection.size if isinstance(selection, ClientSelection | Uniform) else 0
+    if devices.count_invited_clients(size) > data.num_clients:
         text = f"invites {devices.invite:g} x {size} clients, but there are {data.num_clients}; lower it"
         yield ("devices", "invite"), text
 
 
-@about("strategy.needs_coins()", each=True)
-def check_participation_is_independent(participation: Participation, devices: Devices | None, strategy: Any) -> Found:
+@register_check("strategy.needs_coins()", for_each_strategy=True)
+def check_participation_is_independent(
+    participation: Participation, devices: Devices | None, strategy: Any
+) -> ProblemIterator:
     """Reject a strategy option that assumes independent client participation if the scenario does not have it."""
-    option = strategy.needs_coins()
+    option = strategy.get_option_needing_independence()
     if devices is not None and devices.can_drop_clients:
         reason = "here the participants also depend on the devices"
     elif not is_independent_bernoulli(participation):

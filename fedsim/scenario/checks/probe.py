@@ -9,21 +9,21 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule
-from fedsim.core.sums import DELTA, LOST
+from fedsim.core.sums import DELTA, ROUNDING_ERROR_PREFIX
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.triggers import Found, about, trial_population_size
+from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check
 
 
-@about("probe")
-def check_probe_has_rule(probe: Any, strategy: Any) -> Found:
+@register_check("probe")
+def check_probe_has_rule(probe: Any, strategy: Any) -> ProblemIterator:
     """Reject the bias and variance probe for a strategy that has no aggregation rule on a server."""
     if not isinstance(strategy, Rule):
         yield ("probe",), f"needs a server with an aggregation rule, but {strategy.name} has none; remove this section"
 
 
-@about("probe")
-def check_probe_participation(probe: Any, participation: Participation) -> Found:
+@register_check("probe")
+def check_probe_participation(probe: Any, participation: Participation) -> ProblemIterator:
     """Require random participation for the bias and variance probe, which resamples the participants of a round."""
     fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
     if fixed:
@@ -31,8 +31,8 @@ def check_probe_participation(probe: Any, participation: Participation) -> Found
         yield ("probe",), text
 
 
-@about("probe")
-def check_probe_devices(probe: Any, devices: Devices | None) -> Found:
+@register_check("probe")
+def check_probe_devices(probe: Any, devices: Devices | None) -> ProblemIterator:
     """Reject deadlines and over-selection with the bias and variance probe, which does not simulate them."""
     if devices is not None and devices.can_drop_clients:
         text = "cannot be used with devices.deadline_s or devices.invite, which change the distribution of cohorts"
@@ -48,39 +48,39 @@ def walk_processes(config: Any) -> Iterator[Participation]:
         yield from walk_processes(value)
 
 
-def find_probe_obstacle(rule: Any, population: Population) -> str | None:
+def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
     """Return a reason if the probe cannot estimate the bias and variance of an aggregation rule, else None.
 
     The probe collects only the clients' current and stored updates.
     """
-    if rule.keeps_models:
+    if rule.has_client_models:
         return f"in {rule.name} clients train from their own models, so there is no full update at the server's model"
-    correction, empty_cohort = rule.corrected_by(), Cohort(1, np.zeros(0, np.int64))
+    correction, empty_cohort = rule.get_correction(), Cohort(1, np.zeros(0, np.int64))
     empty = np.zeros(0, np.float32)
     requests = [*rule.ask(rule.start(empty, population), empty_cohort).values()]
     if correction is not None and not correction.linear:
         requests += correction.ask(correction.start(empty, population), empty_cohort).values()
-    if all(request.of == DELTA or request.of.startswith(LOST) for request in requests):
+    if all(request.of == DELTA or request.of.startswith(ROUNDING_ERROR_PREFIX) for request in requests):
         return None
     text = f"{rule.name} uses vectors other than the clients' current and stored updates"
     return f"{text}, which the probe does not collect"
 
 
-@about("probe", each=True)
-def check_probed_strategy(probe: Any, strategy: Any) -> Found:
+@register_check("probe", for_each_strategy=True)
+def check_probed_strategy(probe: Any, strategy: Any) -> ProblemIterator:
     """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule):
         return
     try:
-        text = find_probe_obstacle(strategy, _build_dummy_population(strategy))
+        text = explain_unsupported_probe(strategy, _build_dummy_population(strategy))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:
         yield ("probe",), text
 
 
-@about("probe.family")
-def check_probed_family(probe: Any) -> Found:
+@register_check("probe.family")
+def check_probed_family(probe: Any) -> ProblemIterator:
     """Require that the extra strategies in `probe.family` are linear in the client updates and correct no drift.
 
     The probe reuses the client updates of the actual run for them.
@@ -91,7 +91,7 @@ def check_probed_family(probe: Any) -> Found:
             reason = "has no server update to probe"
         elif not rule.linear:
             reason = "is not linear in the clients' updates, so its update has no coefficients"
-        elif rule.corrected_by() is not None:
+        elif rule.get_correction() is not None:
             reason = "uses a drift correction, which would change the clients' updates"
         elif _requests_dot_products(rule):
             reason = (
@@ -103,7 +103,7 @@ def check_probed_family(probe: Any) -> Found:
 
 
 def _build_dummy_population(rule: Rule) -> Population:
-    ones = np.ones(trial_population_size(rule))
+    ones = np.ones(get_dry_run_client_count(rule))
     return Population(ones.astype(np.int64), ones / len(ones), ones)
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.scenario.check import INVALID, ValidationContext, read_config
+from fedsim.scenario.check import INVALID, ValidationContext, validate_config
 from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, to_plain_value
 from fedsim.scenario.types import get_config_keys
 
@@ -29,7 +29,7 @@ class SearchRange:
     log: bool = False
     """Whether to sample on a logarithmic scale, as is usual for learning rates."""
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a search range is empty, or is logarithmic but not positive."""
         if not self.low < self.high:
             yield "high", f"must be greater than low, {self.low:g}; got {self.high:g}"
@@ -61,16 +61,16 @@ class SearchOptions:
 class ParsedSearch:
     """A parsed hyperparameter search: its options, its search space by dotted key, and the seeds of each trial."""
 
-    how: SearchOptions
-    axes: Mapping[str, SearchRange | tuple[Any, ...]]
+    options: SearchOptions
+    search_space: Mapping[str, SearchRange | tuple[Any, ...]]
     seeds: tuple[int, ...] | None
-    ends: tuple[tuple[str, Node], ...]
+    values_to_validate: tuple[tuple[str, Node], ...]
     """The bounds of each range and all values of each list in the search space. Each must give a valid scenario."""
 
     @property
     def ranges(self) -> dict[str, tuple[Any, ...]]:
         """The keys of the search space that have a range and not a list, each mapped to an empty tuple."""
-        return {key: () for key, axis in self.axes.items() if isinstance(axis, SearchRange)}
+        return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 
 
 def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[MappingNode, ParsedSearch | None]:
@@ -84,8 +84,8 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
     known, entries = get_config_keys(SearchOptions), sweep_entry.node.entries
     if "search" not in entries:
         return _reject_search_options(tree, sweep_entry, report), None
-    option_keys = MappingNode({key: entry for key, entry in entries.items() if key in known}, sweep_entry.node.place)
-    options = read_config(option_keys, SearchOptions, ("sweep",), sweep_entry.key, report, {})
+    option_keys = MappingNode({key: entry for key, entry in entries.items() if key in known}, sweep_entry.node.location)
+    options = validate_config(option_keys, SearchOptions, ("sweep",), sweep_entry.key_location, report, {})
     search_space: dict[str, Any] = {}
     values_to_validate: list[tuple[str, Node]] = []
     lists: dict[str, MappingEntry] = {}
@@ -93,7 +93,7 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
         if key in known:
             continue
         if isinstance(entry.node, MappingNode):
-            search_space[key] = read_config(entry.node, SearchRange, ("sweep", key), entry.key, report, {})
+            search_space[key] = validate_config(entry.node, SearchRange, ("sweep", key), entry.key_location, report, {})
             values_to_validate += [
                 (key, entry.node.entries[end].node) for end in ("low", "high") if end in entry.node.entries
             ]
@@ -103,16 +103,18 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
                 search_space[key] = tuple(to_plain_value(item) for item in entry.node.items)
                 values_to_validate += [(key, item) for item in entry.node.items]
     if not search_space and not lists:
-        report.add(
-            sweep_entry.key, ("sweep",), "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}"
+        report.add_problem(
+            sweep_entry.key_location,
+            ("sweep",),
+            "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}",
         )
     rest = _replace_sweep(tree, sweep_entry, lists)
     if options is INVALID or INVALID in search_space.values():
         return rest, None
     seeds = search_space.pop("seed", None)
     if isinstance(seeds, SearchRange) or (seeds is not None and not search_space):
-        report.add(
-            entries["seed"].key,
+        report.add_problem(
+            entries["seed"].key_location,
             ("sweep", "seed"),
             "the seed cannot be a search range; give a list of seeds, all of which run in each trial",
         )
@@ -130,8 +132,10 @@ def _reject_search_options(tree: MappingNode, sweep_entry: MappingEntry, report:
         if key in known or (isinstance(entry.node, MappingNode) and {"low", "high"} & {*entry.node.entries})
     }
     for key, entry in misplaced.items():
-        report.add(
-            entry.key, ("sweep", key), "is valid only in a hyperparameter search; add `search: tpe` or `search: random`"
+        report.add_problem(
+            entry.key_location,
+            ("sweep", key),
+            "is valid only in a hyperparameter search; add `search: tpe` or `search: random`",
         )
     grid = {key: entry for key, entry in sweep_entry.node.entries.items() if key not in misplaced}
     return _replace_sweep(tree, sweep_entry, grid) if misplaced else tree
@@ -139,5 +143,9 @@ def _reject_search_options(tree: MappingNode, sweep_entry: MappingEntry, report:
 
 def _replace_sweep(tree: MappingNode, sweep_entry: MappingEntry, lists: Mapping[str, MappingEntry]) -> MappingNode:
     entries = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
-    grid = {"sweep": MappingEntry(sweep_entry.key, MappingNode(lists, sweep_entry.node.place))} if lists else {}
-    return MappingNode(entries | grid, tree.place)
+    grid = (
+        {"sweep": MappingEntry(sweep_entry.key_location, MappingNode(lists, sweep_entry.node.location))}
+        if lists
+        else {}
+    )
+    return MappingNode(entries | grid, tree.location)

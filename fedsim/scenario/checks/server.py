@@ -4,36 +4,36 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalWork, Rule, World
+from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Rule
 from fedsim.models.lora import find_lora
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
-from fedsim.scenario.checks.absence import explain_absence
-from fedsim.scenario.checks.consistency import ask_config
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.absence import explain_no_updates
+from fedsim.scenario.checks.consistency import run_config_check
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
-BUFFERED = "server.kind=buffered"
+BUFFERED_TRIGGER = "server.kind=buffered"
 ALL_ROUNDS = 10**9
 """A round count that means "no limit". One asynchronous server step can span any number of participation rounds."""
 
 
-@about(BUFFERED)
-def check_server_fits_population(data: Any, server: Any, folder: str) -> Found:
+@register_check(BUFFERED_TRIGGER)
+def check_server_fits_population(data: Any, server: Any, folder: str) -> ProblemIterator:
     """Check an asynchronous server's concurrency and listed arrivals against the number of clients."""
     if data.num_clients is not None:
-        yield from ask_config("server", server, World(0, data.num_clients, folder=folder))
+        yield from run_config_check("server", server, EnvironmentInfo(0, data.num_clients, folder=folder))
 
 
-@about(BUFFERED)
-def check_arrivals_cover_rounds(server: Any, rounds: int) -> Found:
+@register_check(BUFFERED_TRIGGER)
+def check_arrivals_cover_rounds(server: Any, rounds: int) -> ProblemIterator:
     """Check that `server.arrivals` lists at least as many server steps as the scenario has rounds."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
 
 
-@about(BUFFERED)
-def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Faults | None) -> Found:
+@register_check(BUFFERED_TRIGGER)
+def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Faults | None) -> ProblemIterator:
     """Reject over-selection with an asynchronous server, and injected faults that lose every update."""
     if devices is not None and devices.invite > 1:
         yield (
@@ -45,51 +45,54 @@ def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Fault
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"
 
 
-@about(BUFFERED)
-def check_some_client_delivers(
+@register_check(BUFFERED_TRIGGER)
+def check_buffer_can_fill(
     seed: int,
     data: Any,
     server: Any,
     participation: Participation,
     devices: Devices | None,
-    client: LocalWork,
+    client: LocalTrainingConfig,
     folder: str,
-) -> Found:
+) -> ProblemIterator:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
     if not server.is_simulated or data.num_clients is None:
         return
-    world = World(seed, data.num_clients, folder=folder)
-    if (explanation := explain_absence(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
+    world = EnvironmentInfo(seed, data.num_clients, folder=folder)
+    if (explanation := explain_no_updates(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
         section, reason = explanation
         yield ("server", "buffer"), f"the buffer can never fill, because of `{section}`: {reason}"
 
 
-@about(BUFFERED)
-def check_lora_method_is_buffered(server: Any, model: Any) -> Found:
+@register_check(BUFFERED_TRIGGER)
+def check_lora_supports_async(server: Any, model: Any) -> ProblemIterator:
     """Reject an asynchronous server with LoRA methods that need all clients to start from the same model."""
     lora = find_lora(model)
-    if lora is not None and (lora.moves_base or lora.variant.paused(1) != lora.variant.paused(2)):
+    if lora is not None and (
+        lora.updates_base_weights
+        or lora.method_implementation.get_paused_factor(1) != lora.method_implementation.get_paused_factor(2)
+    ):
         text = (
             "needs all updates of a step to start from the same model; use `server: {kind: rounds}` or another method"
         )
         yield ("model", "lora", "method"), f"{lora.method} {text}"
 
 
-@about(BUFFERED, each=True)
-def check_strategy_is_buffered(server: Any, strategy: Any) -> Found:
+@register_check(BUFFERED_TRIGGER, for_each_strategy=True)
+def check_strategy_supports_async(server: Any, strategy: Any) -> ProblemIterator:
     """Reject an asynchronous server with strategies that need synchronous rounds or per-round probabilities."""
     remedy = "use `server: {kind: rounds}` or another strategy"
     name = strategy.name
     if not isinstance(strategy, Rule):
         yield ("strategy", "name"), f"{name} is not an aggregation rule with one server model; {remedy}"
         return
-    if strategy.keeps_models:
+    if strategy.has_client_models:
         yield ("strategy", "name"), f"{name} sends its model to the clients between rounds; {remedy}"
-    correction = strategy.corrected_by()
-    if correction is not None and correction.everybody is not None:
+    correction = strategy.get_correction()
+    if correction is not None and correction.full_participation_reason is not None:
         yield (
             ("strategy", "name"),
-            f"{name} with this correction needs synchronous rounds: {correction.everybody}; {remedy}",
+            f"{name} with this correction needs synchronous rounds: {correction.full_participation_reason}; {remedy}",
         )
     if getattr(strategy, "dp_delta", None) is not None:
         text = "privacy accounting needs a known sampling distribution, which a buffer lacks; remove this key"
@@ -98,6 +101,6 @@ def check_strategy_is_buffered(server: Any, strategy: Any) -> Found:
     if server.arrivals is None and strategy.needs_probabilities():
         text = f"{name} divides by each client's probability of being in a buffer, which is unknown"
         yield ("strategy", "probabilities"), f"{text}; give a list or `probabilities: estimated`"
-    elif server.arrivals is None and (option := strategy.needs_coins()) is not None:
+    elif server.arrivals is None and (option := strategy.get_option_needing_independence()) is not None:
         text = f"{getattr(strategy, option)} assumes that clients participate independently, but arrivals do not"
         yield ("strategy", option), f"{text}; give `probabilities` as a list to use it as a heuristic"

@@ -21,49 +21,49 @@ from typing import Any, TypeVar
 
 from fedsim.core.config.class_cache import cache_per_class
 
-Found = Iterator[tuple[tuple[str, ...], str]]
-F = TypeVar("F", bound=Callable[..., Found])
+ProblemIterator = Iterator[tuple[tuple[str, ...], str]]
+F = TypeVar("F", bound=Callable[..., ProblemIterator])
 
 
 @dataclass(frozen=True)
 class CheckTrigger:
     """A condition on a scenario's settings under which a check runs.
 
-    It matches a section that is present, a key with a non-empty and non-default value, or a key that equals `word`.
+    It matches a section that is present, a key with a non-empty and non-default value, or a key that equals `value`.
     """
 
     section: str
     key: str = ""
-    word: str = ""
+    value: str = ""
     is_method: bool = False
     """Whether the trigger names a method of the section's config, whose return value is then tested."""
 
 
 @dataclass(frozen=True)
-class Check:
+class RegisteredCheck:
     """A function that validates a scenario, with the triggers that activate it and the sections that it needs.
 
-    It runs if a trigger matches and all needed sections are valid. With `each`, it also runs for each strategy under
+    It runs if a trigger matches and all needed sections are valid. With `for_each_strategy`, it also runs for each strategy under
     `compare:`.
     """
 
-    asks: Callable[..., Found]
-    needs: tuple[str, ...]
-    topics: tuple[CheckTrigger, ...]
-    each: bool
+    function: Callable[..., ProblemIterator]
+    required_sections: tuple[str, ...]
+    triggers: tuple[CheckTrigger, ...]
+    for_each_strategy: bool
 
 
-def about(*triggers: str, each: bool = False) -> Callable[[F], F]:
+def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[[F], F]:
     """Return a decorator that registers a scenario check, which runs if any of the triggers matches.
 
     A trigger has the form `section`, `section.key`, `section.key=value` or `section.method()`. A method is called only
-    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `each`, the check also runs for each
+    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `for_each_strategy`, the check also runs for each
     strategy under `compare:`.
     """
 
     def register(check: F) -> F:
-        check.__dict__["check"] = Check(
-            check, tuple(signature(check).parameters), tuple(map(_parse_trigger, triggers)), each
+        check.__dict__["check"] = RegisteredCheck(
+            check, tuple(signature(check).parameters), tuple(map(_parse_trigger, triggers)), for_each_strategy
         )
         return check
 
@@ -76,19 +76,21 @@ def _parse_trigger(text: str) -> CheckTrigger:
     return CheckTrigger(section, inner.removesuffix("()"), value, inner.endswith("()"))
 
 
-def trial_population_size(rule: Any) -> int:
+def get_dry_run_client_count(rule: Any) -> int:
     """Return the number of clients for a dry run of an aggregation rule: one per listed probability, or else two."""
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2
 
 
 @cache
-def list_checks() -> tuple[Check, ...]:
+def list_checks() -> tuple[RegisteredCheck, ...]:
     """Find and return all registered scenario checks, ordered by module."""
     package = __name__.rpartition(".")[0]
     modules = [import_module(info.name) for info in walk_packages(import_module(package).__path__, f"{package}.")]
     members = (member for module in modules for member in vars(module).values() if callable(member))
-    return tuple(dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), Check)))
+    return tuple(
+        dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), RegisteredCheck))
+    )
 
 
 @cache_per_class

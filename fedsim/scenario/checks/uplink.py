@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
-LINEAR = ("linear", "linear-regression")
-MANY = 1 << 40
+LINEAR_MODELS = ("linear", "linear-regression")
+HUGE_VECTOR_SIZE = 1 << 40
 """A vector size larger than any model. A codec that keeps all entries of such a vector does not sparsify."""
 
 
-@about("uplink", each=True)
-def check_uplink_has_a_server(uplink: Any, strategy: Any) -> Found:
+@register_check("uplink", for_each_strategy=True)
+def check_uplink_has_a_server(uplink: Any, strategy: Any) -> ProblemIterator:
     """Reject compression with gossip and with Flower's built-in strategies, whose clients send whole models."""
     if strategy.name == "gossip":
         yield ("uplink",), "compresses updates sent to a server, but gossip has no server; remove this section"
@@ -21,28 +21,28 @@ def check_uplink_has_a_server(uplink: Any, strategy: Any) -> Found:
         yield ("uplink",), text
 
 
-@about("uplink", each=True)
-def check_uplink_divided_sums(uplink: Any, strategy: Any) -> Found:
+@register_check("uplink", for_each_strategy=True)
+def check_sparsified_fisher_weighting(uplink: Any, strategy: Any) -> ProblemIterator:
     """Reject sparsification with Fisher-weighted averaging, whose two sums would keep different entries."""
-    if getattr(strategy, "informed", False) and not uplink.whole(MANY):
+    if getattr(strategy, "informed", False) and not uplink.whole(HUGE_VECTOR_SIZE):
         text = f"{strategy.name} divides two sums entry by entry, but {uplink.codec} compresses them separately"
         yield ("uplink", "codec"), f"{text}; remove the uplink section"
 
 
-@about("uplink")
-def check_uplink_probe(uplink: Any, probe: Any) -> Found:
+@register_check("uplink")
+def check_uplink_probe(uplink: Any, probe: Any) -> ProblemIterator:
     """Reject the bias and variance probe with compression, because the probe needs operations that are linear."""
     if probe is not None:
         text = "cannot be combined with uplink, because codecs are not linear in the updates; remove one of them"
         yield ("probe",), text
 
 
-@about("uplink.weights")
-def check_uplink_weights(uplink: Any, data: Any, model: Any) -> Found:
+@register_check("uplink.weights")
+def check_uplink_weights(uplink: Any, data: Any, model: Any) -> ProblemIterator:
     """Check that the client weights for EF21-W error feedback are given for every client or can be computed."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):
         yield ("uplink", "weights"), f"has {len(weights)} entries for {data.num_clients} clients; give one per client"
-    if weights == "smoothness" and data.dataset != "quadratic" and model.name not in LINEAR:
+    if weights == "smoothness" and data.dataset != "quadratic" and model.name not in LINEAR_MODELS:
         text = f"is computed for quadratic data and linear models, not for {model.name}; list a weight for each client"
         yield ("uplink", "weights"), text

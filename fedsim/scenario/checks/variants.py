@@ -37,31 +37,31 @@ FIXED_IN_VARIANTS = {
 }
 STRATEGY_KEYS = frozenset({"strategy", "strategy.name"})
 """The keys that select a variant's strategy explicitly, regardless of the variant's name."""
-MAX_NAME = 200
+MAX_NAME_LENGTH = 200
 
 
 @dataclass(frozen=True)
 class RawVariant:
     """An entry of `compare:` that overrides scenario keys, before validation: its index, name and overrides.
 
-    `method` is True if the variant is named after its strategy and gives that strategy's options next to the name.
+    `is_named_after_strategy` is True if the variant is named after its strategy and gives that strategy's options next to the name.
     """
 
     position: int
     name: str
-    place: SourceLocation
-    values: Mapping[str, Node]
-    method: bool = False
+    location: SourceLocation
+    overrides: Mapping[str, Node]
+    is_named_after_strategy: bool = False
 
     @property
     def overridden_keys(self) -> tuple[str, ...]:
         """The dotted scenario keys that this entry of `compare:` overrides, except the name of its strategy."""
-        keys = (key for key, _ in _iterate_leaves(self.values))
+        keys = (key for key, _ in _iterate_leaves(self.overrides))
         return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
-    def key_in_compare(self, key: str) -> str:
+    def to_compare_key(self, key: str) -> str:
         """Convert a scenario key to its location in this entry of `compare:`, for error messages."""
-        relative_key = key.removeprefix("strategy").removeprefix(".") if self.method else key
+        relative_key = key.removeprefix("strategy").removeprefix(".") if self.is_named_after_strategy else key
         return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 
 
@@ -77,7 +77,9 @@ def extract_variants(
     if listed is None or not isinstance(listed.node, ListNode):
         return tree, (), ()
     strategies = get_allowed_values(sections["strategy"].annotation)
-    own_strategy = to_plain_value(find_node(tree, ("strategy", "name")) or ScalarNode(strategies.otherwise, tree.place))
+    own_strategy = to_plain_value(
+        find_node(tree, ("strategy", "name")) or ScalarNode(strategies.default_tag, tree.location)
+    )
     plain_strategies: dict[int, Node] = {}
     variants: list[RawVariant] = []
     for position, node in enumerate(listed.node.items):
@@ -93,15 +95,17 @@ def extract_variants(
         return tree, (), tuple(plain_strategies)
     for number, variant in enumerate(variants):
         if any(variant.name == other.name for other in variants[:number]):
-            report.add(
-                variant.place,
+            report.add_problem(
+                variant.location,
                 ("compare", str(variant.position), "name"),
                 f"{format_value(variant.name)} is listed twice; remove the duplicate",
             )
     entries = {key: entry for key, entry in tree.entries.items() if key != "compare"}
     if plain_strategies:
-        entries["compare"] = MappingEntry(listed.key, ListNode(tuple(plain_strategies.values()), listed.node.place))
-    return MappingNode(entries, tree.place), tuple(variants), tuple(plain_strategies)
+        entries["compare"] = MappingEntry(
+            listed.key_location, ListNode(tuple(plain_strategies.values()), listed.node.location)
+        )
+    return MappingNode(entries, tree.location), tuple(variants), tuple(plain_strategies)
 
 
 def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -> Mapping[str, ConfigKey] | None:
@@ -130,7 +134,7 @@ def _is_variant(
     sections: Mapping[str, ConfigKey],
 ) -> bool:
     keys = [key for key in node.entries if key != "name" and key not in (options or {})]
-    if options is None and not did_you_mean(to_plain_value(node).get("name"), strategies.members or {}):
+    if options is None and not did_you_mean(to_plain_value(node).get("name"), strategies.config_classes or {}):
         return any(_get_section_name(key) in sections or did_you_mean(key, sections) for key in keys)
     return any(_get_section_name(key) in sections for key in keys)
 
@@ -153,55 +157,57 @@ def _parse_variant(
     values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in strategy_keys}
     for key, entry in values.items():
         if _get_section_name(key) in FIXED_IN_VARIANTS:
-            report.add(
-                entry.key, (*path, key), f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_get_section_name(key)]}"
+            report.add_problem(
+                entry.key_location,
+                (*path, key),
+                f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_get_section_name(key)]}",
             )
             valid = False
         elif _get_section_name(key) not in sections:
             suffix = f", and not an option of {to_plain_value(node)['name']}" if named_after_strategy else ""
-            report.add(
-                entry.key,
+            report.add_problem(
+                entry.key_location,
                 (*path, key),
                 f"is not a scenario key{suffix}{did_you_mean(key, {**sections, **strategy_keys})}",
             )
             valid = False
     name_entry = node.entries.get("name")
     if name_entry is None:
-        report.add(node.place, (*path, "name"), "is missing; every variant needs a name")
+        report.add_problem(node.location, (*path, "name"), "is missing; every variant needs a name")
         return None
     name = to_plain_value(name_entry.node)
     if named_after_strategy:  # A Python object is labeled with its reference.
         overrides = {key: entry.node for key, entry in node.entries.items() if key != "name"}
         name = _format_label(str(strategy_keys["name"].default if "name" in strategy_keys else name), overrides)
-    if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME:
-        report.add(
-            name_entry.node.place,
+    if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME_LENGTH:
+        report.add_problem(
+            name_entry.node.location,
             (*path, "name"),
-            f"must be text of 1 to {MAX_NAME} characters, got {format_value(name)}",
+            f"must be text of 1 to {MAX_NAME_LENGTH} characters, got {format_value(name)}",
         )
         return None
     nodes = {key: entry.node for key, entry in values.items()}
     if named_after_strategy:
         strategy = {key: entry for key, entry in node.entries.items() if key == "name" or key in strategy_keys}
-        nodes = {"strategy": MappingNode(strategy, node.place), **nodes}
-    return RawVariant(position, name, node.place, nodes, named_after_strategy) if valid else None
+        nodes = {"strategy": MappingNode(strategy, node.location), **nodes}
+    return RawVariant(position, name, node.location, nodes, named_after_strategy) if valid else None
 
 
 def _reject_misleading_name(
     variant: RawVariant, actual: str, strategies: AllowedValues, report: ValidationContext
 ) -> None:
     """Report an error if a `compare:` entry is named like one strategy but would run another."""
-    names = {name.replace("_", ""): name for name in strategies.members or {}}
+    names = {name.replace("_", ""): name for name in strategies.config_classes or {}}
     close = get_close_matches(variant.name.lower().replace("-", "").replace("_", ""), names, n=1, cutoff=0.85)
     similar = names[close[0]] if close else actual
     if similar != actual:
         text = f"looks like {similar}, but this variant would run {actual}; write {similar}, or add `strategy:`"
-        report.add(variant.place, ("compare", str(variant.position), "name"), text)
+        report.add_problem(variant.location, ("compare", str(variant.position), "name"), text)
 
 
 def _format_label(name: str, options: Mapping[str, Node]) -> str:
     """Return a label of the form `name:key=value:...`, as on the command line."""
-    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_leaves(options))])[:MAX_NAME]
+    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_leaves(options))])[:MAX_NAME_LENGTH]
 
 
 def _iterate_leaves(values: Mapping[str, Node], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -216,9 +222,11 @@ def _iterate_leaves(values: Mapping[str, Node], prefix: str = "") -> Iterator[tu
 
 def remove_sections(tree: MappingNode, *keys: str) -> MappingNode:
     """Return a copy of a parsed scenario without the given top-level sections."""
-    return MappingNode({key: entry for key, entry in tree.entries.items() if key not in keys}, tree.place)
+    return MappingNode({key: entry for key, entry in tree.entries.items() if key not in keys}, tree.location)
 
 
 def build_run_name(scenario: str, variant: RawVariant) -> ScalarNode:
     """Return the run name for an entry of `compare:`, in the form "scenario name: entry name"."""
-    return ScalarNode(f"{scenario[: MAX_NAME - 2 - len(variant.name)]}: {variant.name}"[:MAX_NAME], variant.place)
+    return ScalarNode(
+        f"{scenario[: MAX_NAME_LENGTH - 2 - len(variant.name)]}: {variant.name}"[:MAX_NAME_LENGTH], variant.location
+    )

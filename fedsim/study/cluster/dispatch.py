@@ -17,17 +17,26 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ClusterLostError, FedsimError
-from fedsim.core.config.inputs import place_of
-from fedsim.engine.run.folder import SCENARIO
-from fedsim.metrics.spool import SPOOL
-from fedsim.scenario import Ray, Scenario
+from fedsim.core.config.inputs import resolve_path
+from fedsim.engine.run.folder import SCENARIO_FILE
+from fedsim.metrics.spool import SPOOL_FILE
+from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.store.sink import deliver_spool
-from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, clean_up_study, summary_in, use_shared_store
+from fedsim.study.batch import (
+    CRASH_EXIT_CODE,
+    DATABASE_FILE,
+    JobsByIndex,
+    ResultCallback,
+    RunJob,
+    clean_up_study,
+    read_summary_or_empty,
+    use_shared_store,
+)
 from fedsim.study.cluster.connection import connected_to_cluster
-from fedsim.study.cluster.file_transfer import SharedInputs, install, pack_folder
-from fedsim.study.cluster.share import FinishedRun, MachineShare, run_share
-from fedsim.study.lanes import MOST, StreamAssignment, group_into_streams
+from fedsim.study.cluster.file_transfer import SharedInputs, install_run_folder, pack_folder
+from fedsim.study.cluster.share import FinishedRun, RemoteTask, run_remote_task
+from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunGrouping, group_runs_for_batching
 from fedsim.system.signals import StopSignals
 
 if TYPE_CHECKING:
@@ -35,28 +44,28 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SHARES = 3
+TASKS_PER_CORE = 3
 """The intended number of Ray tasks per core. With several, fast machines take more and a crash loses little work."""
-FEWEST = 8
+MIN_RUNS_PER_TASK = 8
 """Groups of runs are not split below this size just to reach `TASKS_PER_CORE`."""
-TOGETHER = 2
+MAX_GROUP_ATTEMPTS = 2
 """After the process of a group of runs has died this many times, the runs are retried separately."""
-ALONE = 3
+MAX_RUN_ATTEMPTS = 3
 """A single run fails after its process has died this many times."""
-SAVING_S = 30.0
+SAVE_TIMEOUT_S = 30.0
 """Time limit for the machines to save their runs after a signal."""
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
-def run_there(
+def run_on_cluster(
     address: str,
-    jobs: Numbered,
+    jobs: JobsByIndex,
     parallel: int | None,
     *,
     lanes: bool,
     signals: StopSignals,
-    done: Done,
-    say: Say | None = None,
+    on_result: ResultCallback,
+    on_progress: ProgressCallback | None = None,
 ) -> None:
     """Execute a study's runs on a Ray cluster, with at most `parallel` tasks at a time (None: one task per core).
 
@@ -68,22 +77,22 @@ def run_there(
     CapacityError : the cluster has no core, and none joins in time.
     Stopped : a signal arrived. The machines have saved their runs.
     """
-    report = say or log.info
+    report = on_progress or log.info
     with signals.handling(), connected_to_cluster(address):
         from fedsim.backends.ray.version_check import check_versions
 
         signals.reinstall_handlers()  # Ray has replaced the signal handlers.
         cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
-        dispatcher = _Dispatcher(check_versions(), parallel, signals, done, report)
-        grouping = group_into_shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
+        dispatcher = _Dispatcher(check_versions(), parallel, signals, on_result, report)
+        grouping = group_runs_into_tasks([job.scenario for job in jobs.values()], cores, lanes=lanes)
         indices = list(jobs)
-        report(f"{grouping}{' of' if grouping.parallel > 1 else ', on'} the cluster at {address}")
+        report(f"{grouping}{' of' if grouping.num_processes > 1 else ', on'} the cluster at {address}")
         dispatcher.run(
             [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups], cores
         )
 
 
-def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
+def _count_cores(wanted: int, report: ProgressCallback, *, grow: bool) -> int:
     """Return the number of CPU cores in the Ray cluster, up to `wanted`.
 
     Waits until there is at least one. With `grow`, it also asks the autoscaler for more and waits for them.
@@ -93,27 +102,29 @@ def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
     def notice(text: str, **_: Any) -> None:
         report(text)
 
-    return count_hosts("auto", wanted, 0.0, {}, capacity_s=Ray.capacity_timeout_s, notice=notice, grow=grow)
+    return count_hosts(
+        "auto", wanted, 0.0, {}, capacity_timeout_s=RayEngine.capacity_timeout_s, notice=notice, grow=grow
+    )
 
 
-def group_into_shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> StreamAssignment:
+def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunGrouping:
     """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
 
     >>> from fedsim.scenario import from_dict
     >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
     >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
-    >>> [len(group) for group in group_into_shares([one] * 60, 2, lanes=True).groups]
+    >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
     [10, 10, 10, 10, 10, 10]
     """
-    max_size = min(MOST, max(FEWEST, -(-len(scenarios) // (SHARES * cores))))
-    return group_into_streams(scenarios, cores, lanes=lanes, most=max_size)
+    max_size = min(MAX_RUNS_PER_GROUP, max(MIN_RUNS_PER_TASK, -(-len(scenarios) // (TASKS_PER_CORE * cores))))
+    return group_runs_for_batching(scenarios, cores, lanes=lanes, max_group_size=max_size)
 
 
 @dataclass(frozen=True)
 class _DispatchGroup:
     """Runs that are sent to the cluster as one Ray task, and the number of times that their process has died."""
 
-    jobs: Numbered
+    jobs: JobsByIndex
     lost: int = 0
 
 
@@ -121,7 +132,12 @@ class _Dispatcher:
     """Sends groups of runs to the machines of a cluster and stores the results."""
 
     def __init__(
-        self, versions: VersionCheck, parallel: int | None, signals: StopSignals, on_result: Done, report: Say
+        self,
+        versions: VersionCheck,
+        parallel: int | None,
+        signals: StopSignals,
+        on_result: ResultCallback,
+        report: ProgressCallback,
     ) -> None:
         import ray
 
@@ -130,13 +146,13 @@ class _Dispatcher:
         self._versions, self._parallel, self._signals = versions, parallel, signals
         self._on_result, self._report = on_result, report
         # Ray's retries are off, because this class counts the losses of each run.
-        self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_share)
+        self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_remote_task)
         self._loss_detector = ClusterLossDetector("run the same command again to continue with the remaining runs")
         self._inputs = SharedInputs(ray.put)
         self._running: dict[Any, _DispatchGroup] = {}
         self._store_failed = False
 
-    def run(self, groups: list[Numbered], cores: int) -> None:
+    def run(self, groups: list[JobsByIndex], cores: int) -> None:
         """Send groups of runs to the cluster until all have ended. `cores` is the initial number of cores."""
         import ray
 
@@ -170,9 +186,9 @@ class _Dispatcher:
         partial_runs = {
             index: pack_folder(job.folder)
             for index, job in jobs.items()
-            if not job.anew and (job.folder / SCENARIO).is_file()
+            if not job.overwrite and (job.folder / SCENARIO_FILE).is_file()
         }
-        task = MachineShare(
+        task = RemoteTask(
             jobs, partial_runs, self._inputs.get_references(sorted(paths)), str(Path.home()), self._versions
         )
         self._running[self._task.remote(task)] = group
@@ -206,7 +222,7 @@ class _Dispatcher:
     def _retry_lost_runs(self, group: _DispatchGroup, cause: str) -> Iterator[_DispatchGroup]:
         """Yield retries for runs whose process died: first together, then singly, so that only a faulty run fails."""
         lost, count = group.lost + 1, len(group.jobs)
-        if lost < (TOGETHER if count > 1 else ALONE):
+        if lost < (MAX_GROUP_ATTEMPTS if count > 1 else MAX_RUN_ATTEMPTS):
             self._report(f"restarting {count} runs, because their process on the cluster was lost: {cause}")
             yield replace(group, lost=lost)
         elif count > 1:
@@ -215,23 +231,25 @@ class _Dispatcher:
         else:
             for index, job in group.jobs.items():
                 text = f"the run's process on the cluster was lost {lost} times: {cause}"
-                self._on_result(index, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, text))
+                self._on_result(
+                    index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, text)
+                )
 
     def _store_run(self, job: RunJob, run: FinishedRun) -> RunResult:
         """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
         try:
             if run.files:
-                install(run.files, job.folder)
+                install_run_folder(run.files, job.folder)
                 self._write_metrics(job)
         except FedsimError as error:
-            return RunResult(job.folder, "failed", summary_in(job.folder), error.exit_code, str(error))
-        return RunResult(job.folder, run.status, summary_in(job.folder), run.exit_code, run.error)
+            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), error.exit_code, str(error))
+        return RunResult(job.folder, run.status, read_summary_or_empty(job.folder), run.exit_code, run.error)
 
     def _write_metrics(self, job: RunJob) -> None:
         """Write a run's buffered metrics to the database. If that fails, a later run or study writes them."""
-        store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / STORE
+        store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
         try:
-            deliver_spool(job.folder / SPOOL, store)
+            deliver_spool(job.folder / SPOOL_FILE, store)
         except Exception as error:  # The run's folder is complete, whatever the database error.
             if not self._store_failed:
                 reason = " ".join(str(getattr(error, "orig", None) or error).split())
@@ -247,7 +265,7 @@ class _Dispatcher:
             return
         for task in self._running:
             ray.cancel(task, force=False)  # This acts like Ctrl-C, so the task saves its runs.
-        ready, _ = ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVING_S)
+        ready, _ = ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVE_TIMEOUT_S)
         for task in ready:
             with suppress(RayError, FedsimError):
                 for index, run in ray.get(task).items():
@@ -260,4 +278,4 @@ def _attach_study_store(job: RunJob) -> Scenario:
     store = scenario.metrics.store
     if store is None or "://" in store:
         return scenario
-    return replace(scenario, metrics=replace(scenario.metrics, store=str(place_of(store).absolute())))
+    return replace(scenario, metrics=replace(scenario.metrics, store=str(resolve_path(store).absolute())))

@@ -12,30 +12,30 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import FedsimError
-from fedsim.engine.run.folder import LOCK, OWN, RunFolder
+from fedsim.engine.run.folder import LOCK_FILE, RUN_OUTPUT_NAMES, RunFolder
 from fedsim.system.files import atomic_folder
 
-Files = dict[str, bytes]
+FileContents = dict[str, bytes]
 """The contents of a folder's files, by relative path."""
-MEMORY = "memory"
+MEMORY_FOLDER = "memory"
 """The folder of `memory.tier: disk`. It is not transferred, because checkpoints hold the same data."""
-PREFIX = "fedsim-share-"
-YOUNG_S = 60.0
+WORKING_FOLDER_PREFIX = "fedsim-share-"
+MIN_STALE_FOLDER_AGE_S = 60.0
 """A working folder younger than this may belong to a process that has not locked it yet."""
 
 
-def pack_folder(folder: Path) -> Files:
+def pack_folder(folder: Path) -> FileContents:
     """Return the contents of a run folder's files by relative path, for transfer. Empty if the folder is missing."""
     files = (path for path in folder.rglob("*") if path.is_file())
     inside = {path.relative_to(folder): path for path in files}
     return {
         relative.as_posix(): path.read_bytes()
         for relative, path in inside.items()
-        if relative.parts[0] not in (LOCK, MEMORY)
+        if relative.parts[0] not in (LOCK_FILE, MEMORY_FOLDER)
     }
 
 
-def unpack(files: Mapping[str, bytes], folder: Path) -> None:
+def unpack_files(files: Mapping[str, bytes], folder: Path) -> None:
     """Write files, given as contents by relative path, into a folder."""
     for name, content in files.items():
         path = folder / name
@@ -43,7 +43,7 @@ def unpack(files: Mapping[str, bytes], folder: Path) -> None:
         path.write_bytes(content)
 
 
-def install(files: Files, folder: Path) -> None:
+def install_run_folder(files: FileContents, folder: Path) -> None:
     """Replace a run's files in `folder` atomically. Files that do not belong to the run are kept.
 
     Raises
@@ -52,11 +52,11 @@ def install(files: Files, folder: Path) -> None:
     DiskError : the disk is full, or the folder cannot be written.
     """
     with atomic_folder(folder) as staging:
-        unpack(files, staging)
+        unpack_files(files, staging)
         if folder.is_dir():
             lock = RunFolder(folder)
             for item in folder.iterdir():
-                if item.name not in OWN:
+                if item.name not in RUN_OUTPUT_NAMES:
                     shutil.move(item, staging / item.name)
             shutil.rmtree(folder)
             lock.release()
@@ -88,7 +88,7 @@ def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], by
     if all(_has_digest(path, digest) for path, (digest, _) in files.items()):
         return
     # The leading slash is removed because `root / "/a"` is "/a".
-    unpack({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
+    unpack_files({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
 
 
 def _has_digest(path: str, digest: str) -> bool:
@@ -99,18 +99,18 @@ def _has_digest(path: str, digest: str) -> bool:
 
 
 @contextmanager
-def working_folder() -> Iterator[Path]:
+def open_working_folder() -> Iterator[Path]:
     """Yield a locked temporary folder, after removing the working folders that killed processes left behind."""
-    for stale in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
+    for stale in Path(tempfile.gettempdir()).glob(f"{WORKING_FOLDER_PREFIX}*"):
         try:
-            if time.time() - stale.stat().st_mtime < YOUNG_S:
+            if time.time() - stale.stat().st_mtime < MIN_STALE_FOLDER_AGE_S:
                 continue
             lock = RunFolder(stale)
         except (FedsimError, OSError):  # The folder is in use, or belongs to another user.
             continue
         shutil.rmtree(stale, ignore_errors=True)
         lock.release()
-    with tempfile.TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as name:
+    with tempfile.TemporaryDirectory(prefix=WORKING_FOLDER_PREFIX, ignore_cleanup_errors=True) as name:
         lock = RunFolder(Path(name))  # The lock keeps other processes from removing the folder.
         try:
             yield Path(name)

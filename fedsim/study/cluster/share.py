@@ -10,14 +10,20 @@ from typing import Any
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.ray.version_check import VersionCheck, read_software_versions
 from fedsim.core.config.inputs import using_transferred_files
-from fedsim.study.batch import Numbered, SequentialRunner
-from fedsim.study.cluster.file_transfer import Files, pack_folder, receive_inputs, unpack, working_folder
+from fedsim.study.batch import JobsByIndex, SequentialRunner
+from fedsim.study.cluster.file_transfer import (
+    FileContents,
+    open_working_folder,
+    pack_folder,
+    receive_inputs,
+    unpack_files,
+)
 from fedsim.study.lanes import run_together
 from fedsim.system.signals import Stopped, get_stop_signals
 
 
 @dataclass(frozen=True)
-class MachineShare:
+class RemoteTask:
     """The input of one Ray task: a group of runs that train together on one machine, and the files that they need.
 
     Attributes
@@ -29,10 +35,10 @@ class MachineShare:
     versions : the software versions that the machine must have.
     """
 
-    jobs: Numbered
-    begun: Mapping[int, Files]
-    files: Mapping[str, tuple[str, Any]]
-    home: str
+    jobs: JobsByIndex
+    partial_run_files: Mapping[int, FileContents]
+    input_files: Mapping[str, tuple[str, Any]]
+    driver_home: str
     versions: VersionCheck
 
 
@@ -43,14 +49,14 @@ class FinishedRun:
     status: str
     exit_code: int
     error: str
-    files: Files
+    files: FileContents
 
 
 _software = cache(read_software_versions)
 """Cached, because this process keeps running the code that it loaded even if the files change."""
 
 
-def run_share(task: MachineShare) -> dict[int, FinishedRun]:
+def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
     """Train a group of runs on this cluster machine, and return each run's status and files by its index.
 
     Runs that a signal interrupts are saved and returned too.
@@ -64,14 +70,14 @@ def run_share(task: MachineShare) -> dict[int, FinishedRun]:
     address: Callable[[], str] = ray.util.get_node_ip_address
     task.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
     signals, finished = get_stop_signals(), dict[int, FinishedRun]()
-    with working_folder() as workspace:
-        receive_inputs(task.files, ray.get, workspace / "files")
+    with open_working_folder() as workspace:
+        receive_inputs(task.input_files, ray.get, workspace / "files")
         jobs = {
-            number: replace(job, folder=workspace / "runs" / str(number), bound_for=job.folder)
+            number: replace(job, folder=workspace / "runs" / str(number), final_folder=job.folder)
             for number, job in task.jobs.items()
         }
-        for number, files in task.begun.items():
-            unpack(files, jobs[number].folder)
+        for number, files in task.partial_run_files.items():
+            unpack_files(files, jobs[number].folder)
 
         def on_result(number: int, result: RunResult) -> None:
             folder = jobs[number].folder
@@ -81,7 +87,7 @@ def run_share(task: MachineShare) -> dict[int, FinishedRun]:
 
         try:
             with (
-                using_transferred_files(workspace / "files", task.home),
+                using_transferred_files(workspace / "files", task.driver_home),
                 signals.handling(),
                 SequentialRunner(signals) as runner,
             ):

@@ -21,11 +21,11 @@ _DRIVER_PHASES = {
 }
 _HOST_PHASES = ("train", "reduce", "idle")
 
-Bar = tuple[str, float, float]
+TimelineBar = tuple[str, float, float]
 """(phase, start, duration), in seconds from the start of the round."""
 
 
-def build_timeline_bars(timing: RoundProfile) -> dict[str, list[Bar]]:
+def build_timeline_bars(timing: RoundProfile) -> dict[str, list[TimelineBar]]:
     """Return the (phase, start, duration) bars that show one round on a timeline, for each process.
 
     On a host, training and reduction alternate batch by batch, but they are drawn as two blocks. All transfer time is
@@ -33,10 +33,10 @@ def build_timeline_bars(timing: RoundProfile) -> dict[str, list[Bar]]:
     """
     driver = timing.phases.get("driver", {})
     begin = driver.get("choose", 0.0) + driver.get("ship", 0.0)
-    timeline: dict[str, list[Bar]] = {}
+    timeline: dict[str, list[TimelineBar]] = {}
     for process, phases in timing.phases.items():
         start = 0.0 if process in _DRIVER_PHASES else begin
-        bars: list[Bar] = [] if process in _DRIVER_PHASES else [("idle", 0.0, begin)]
+        bars: list[TimelineBar] = [] if process in _DRIVER_PHASES else [("idle", 0.0, begin)]
         for phase in _DRIVER_PHASES.get(process, _HOST_PHASES):
             length = phases.get(phase, 0.0)
             if process not in _DRIVER_PHASES and phase == "idle":
@@ -47,7 +47,7 @@ def build_timeline_bars(timing: RoundProfile) -> dict[str, list[Bar]]:
     return timeline
 
 
-def draw(profile: Profile, path: Path) -> None:
+def draw_timeline(profile: Profile, path: Path) -> None:
     """Plot a timeline of the profiled round with the median duration, and save it as a PNG file."""
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch

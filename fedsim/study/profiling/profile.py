@@ -8,9 +8,9 @@ from pathlib import Path
 from statistics import median
 from time import perf_counter
 
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.run.folder import create
+from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import MetricsConfig, new_run_id
 from fedsim.metrics.events import Evaluated, Event
@@ -20,7 +20,7 @@ from fedsim.system.signals import get_stop_signals
 
 PHASES = ("choose", "train", "reduce", "ship", "step", "record", "evaluate", "save", "idle")
 """The phases of a round in display order. `PHASE_DESCRIPTIONS` describes them."""
-MEANING = {
+PHASE_DESCRIPTIONS = {
     "choose": "selecting clients and building their tasks",
     "train": "local training",
     "reduce": "other host work: reading tasks, checking, summing and storing updates",
@@ -47,11 +47,11 @@ class Profile:
     """The result of profiling a run. `rounds` excludes the first round, which is a warm-up."""
 
     name: str
-    training: str
+    training_description: str
     rounds: Sequence[RoundProfile]
 
     @property
-    def actors(self) -> list[str]:
+    def process_names(self) -> list[str]:
         """The names of the profiled processes: the main process, then the workers. A serial run has only one."""
         return list(self.rounds[0].phases)
 
@@ -84,22 +84,22 @@ class Profiler(Sink):
 
     def __init__(self) -> None:
         self.session: RunSession | None = None
-        self.marks: dict[int, _PhaseTimes] = {}
-        self.evaluations: dict[int, float] = {}
-        self.end = 0.0
+        self.phase_times: dict[int, _PhaseTimes] = {}
+        self.evaluation_seconds: dict[int, float] = {}
+        self.end_time = 0.0
 
-    def at(self, phase: str, round: int) -> None:
+    def mark_phase_start(self, phase: str, round: int) -> None:
         """Record the current time as the start of a phase of a round. The run calls this at every phase."""
-        marks = self.marks.setdefault(round, _PhaseTimes())
+        marks = self.phase_times.setdefault(round, _PhaseTimes())
         marks.times[phase] = perf_counter()
         loop = None if self.session is None else self.session.loop
         if phase == "record" and loop is not None:
-            completed = loop.completed
+            completed = loop.last_completed
             assert completed is not None, "a round is recorded only after it has run"
             marks.hosts = dict(completed.host_seconds)
             replies = completed.outcome.replies if isinstance(loop, ServerLoop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
-            for host, served in loop.grid.served.items():
+            for host, served in loop.grid.nodes_run_by_host.items():
                 host_seconds = marks.hosts.get(host, 0.0)  # Less than its nodes' time if another host helped.
                 marks.trained[host] = min(
                     host_seconds, sum(nodes.get(node, 0.0) for node in set(served)) or host_seconds
@@ -107,16 +107,20 @@ class Profiler(Sink):
 
     def write(self, events: Sequence[Event]) -> None:
         """Record the duration of each evaluation among the run's metric events."""
-        self.evaluations |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
+        self.evaluation_seconds |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
     def build_profile(self, serial: bool) -> list[RoundProfile]:
         """Return the time per phase of every round except the first, which is a warm-up."""
-        numbers = sorted(self.marks)
+        numbers = sorted(self.phase_times)
         # A round ends when the next one starts, so that no time is unaccounted for.
-        ends = [self.marks[number].times["choose"] for number in numbers[1:]] + [self.end]
+        ends = [self.phase_times[number].times["choose"] for number in numbers[1:]] + [self.end_time]
         profiles = [
             _split_into_phases(
-                number, self.marks[number], end, self.evaluations.get(number, 0.0) if serial else 0.0, serial
+                number,
+                self.phase_times[number],
+                end,
+                self.evaluation_seconds.get(number, 0.0) if serial else 0.0,
+                serial,
             )
             for number, end in zip(numbers, ends, strict=True)
         ]
@@ -156,16 +160,18 @@ def _split_into_phases(round: int, marks: _PhaseTimes, end: float, evaluated: fl
 def profile_run(scenario: Scenario, folder: Path) -> Profile:
     """Run a scenario in `folder` and profile its rounds. Nothing is written to the scenario's database."""
     scenario = replace(scenario, metrics=MetricsConfig())
-    experiment = build(scenario)
-    run = create(folder, "profile", overwrite=False)
+    experiment = build_experiment(scenario)
+    run = create_run_folder(folder, "profile", overwrite=False)
     profiler = Profiler()
     try:
-        session = RunSession(experiment, run, new_run_id(), get_stop_signals(), sinks=[profiler], at=profiler.at)
+        session = RunSession(
+            experiment, run, new_run_id(), get_stop_signals(), sinks=[profiler], on_phase=profiler.mark_phase_start
+        )
         profiler.session = session
         session.run()
         assert session.loop is not None
-        profiler.end = max(profiler.marks[max(profiler.marks)].times.values())
-        rounds = profiler.build_profile(session.place.get("kind") == "serial")
-        return Profile(scenario.name, str(session.place.get("training", "")), rounds)
+        profiler.end_time = max(profiler.phase_times[max(profiler.phase_times)].times.values())
+        rounds = profiler.build_profile(session.engine_description.get("kind") == "serial")
+        return Profile(scenario.name, str(session.engine_description.get("training", "")), rounds)
     finally:
         run.release()

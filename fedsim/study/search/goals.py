@@ -6,34 +6,34 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import Scenario, Stop
+from fedsim.scenario import EarlyStoppingConfig, Scenario
 
 
-def without_target(stop: Stop | None) -> Stop | None:
+def remove_stop_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
     """Return early-stopping settings without their target value. Runs that all stop at one value cannot be ranked.
 
-    >>> without_target(Stop(metric="test_loss", target=0.1)) is None
+    >>> remove_stop_target(EarlyStoppingConfig(metric="test_loss", target=0.1)) is None
     True
     """
     if stop is None or stop.target is None:
         return stop
     needs_metric = stop.patience is not None or stop.worse_than is not None
     rest = replace(stop, target=None, metric=stop.metric if needs_metric else None)
-    return None if rest == Stop() else rest
+    return None if rest == EarlyStoppingConfig() else rest
 
 
-def require_metric(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:
+def check_metric_is_reported(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:
     """Raise a ScenarioError that names the command-line `option` if none of the scenarios will report `metric`.
 
     Other errors in the scenarios are ignored here. They are reported when the runs are built.
     """
-    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment import build_experiment
     from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 
     problem = None
     for scenario in scenarios:
         try:
-            problem = explain_missing_metric(build(scenario), metric)
+            problem = explain_missing_metric(build_experiment(scenario), metric)
         except ScenarioError:
             return
         if problem is None:

@@ -16,25 +16,25 @@ from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
-from fedsim.core.rng import digest
-from fedsim.metrics.registry import HEADLINES, higher_is_better
-from fedsim.scenario import Scenario, Stop, override
+from fedsim.core.rng import derive_key
+from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
+from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.searches import ParsedSearch, SearchRange
 from fedsim.study.axes import accepts_value
-from fedsim.study.search.goals import require_metric, without_target
+from fedsim.study.search.goals import check_metric_is_reported, remove_stop_target
 
 if TYPE_CHECKING:
     import optuna
     from optuna.distributions import BaseDistribution
 
-MIN_FINISHED = 5
+MIN_TRIALS_FOR_PRUNING = 5
 """The number of finished trials after which median pruning starts."""
 WARMUP_FRACTION = 0.25
 """The fraction of its rounds that a trial runs before it can be pruned."""
 
-Proposed = tuple[dict[str, Any], Scenario]
+ProposedRun = tuple[dict[str, Any], Scenario]
 """One run's swept values, including its trial number and seed, and its scenario."""
-Trials = Generator[list[Proposed], Sequence[RunResult], None]
+TrialGenerator = Generator[list[ProposedRun], Sequence[RunResult], None]
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class TrialScore:
 
     @property
     def status(self) -> str:
-        """The trial's status: `finished`, `pruned`, `diverged` or `failed`."""
+        """The trial's status: `finished_curves`, `pruned`, `diverged` or `failed`."""
         if self.value is None:
             return "pruned" if self.curve else "failed"
         return "finished" if isfinite(self.value) else "diverged"
@@ -63,13 +63,13 @@ class TrialScorer:
     """Scores the trials of a hyperparameter search, and keeps the learning curves of finished trials for pruning."""
 
     metric: str | None
-    finished: list[Mapping[int, float]] = field(default_factory=list)
+    finished_curves: list[Mapping[int, float]] = field(default_factory=list)
     trials: dict[int, TrialScore] = field(default_factory=dict)
 
     @property
     def higher_is_better(self) -> bool:
         """Whether higher values of the metric are better."""
-        return higher_is_better(self.metric or HEADLINES[0])
+        return higher_is_better(self.metric or MAIN_METRICS[0])
 
     @property
     def best_trial(self) -> int | None:
@@ -87,13 +87,13 @@ class TrialScorer:
 
         The values are the medians of the finished trials. Early rounds and the final round `last` have no threshold.
         """
-        if len(self.finished) < MIN_FINISHED:
+        if len(self.finished_curves) < MIN_TRIALS_FOR_PRUNING:
             return ()
-        shared = set.intersection(*(set(curve) for curve in self.finished))
+        shared = set.intersection(*(set(curve) for curve in self.finished_curves))
         rounds = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
-        return tuple((round, median(curve[round] for curve in self.finished)) for round in rounds)
+        return tuple((round, median(curve[round] for curve in self.finished_curves)) for round in rounds)
 
-    def score(self, runs: Sequence[RunResult], stop: Stop | None) -> TrialScore:
+    def score(self, runs: Sequence[RunResult], stop: EarlyStoppingConfig | None) -> TrialScore:
         """Score a trial from its runs. A diverged run makes it the worst trial, and a failed run leaves it unscored.
 
         Raises
@@ -105,7 +105,7 @@ class TrialScorer:
         if any(run.exit_code for run in runs):
             return TrialScore(None, {})
         if self.metric is None:
-            self.metric = runs[0].personal_metric or next(iter(runs[0].headlines), HEADLINES[0])
+            self.metric = runs[0].personal_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
         curves = [self._read_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)
@@ -123,7 +123,7 @@ class TrialScorer:
         value = fmean(value for _, value in ends)
         if not isfinite(value):
             return TrialScore(nan, {})
-        self.finished.append(curve)
+        self.finished_curves.append(curve)
         return TrialScore(value, curve)
 
     def _read_curve(self, run: RunResult) -> dict[int, float]:
@@ -139,7 +139,7 @@ class TrialScorer:
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
 
-def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScorer) -> Trials:
+def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScorer) -> TrialGenerator:
     """Yield the runs of a hyperparameter search batch by batch. The caller returns each batch's results with `send`.
 
     Values that are proposed again are not run again.
@@ -148,13 +148,13 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
     ------
     ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
-    study, options = _create_study(), search.how
+    study, options = _create_study(), search.options
     base = override(scenario, [("sweep", None), ("compare", None)])
-    own_stop = without_target(base.stop)
+    own_stop = remove_stop_target(base.stop)
     axes, scores = _build_search_space(base, search), dict[str, TrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
-        study.sampler = _create_sampler(options.search, digest(scenario.seed, "search", first) % 2**32)
+        study.sampler = _create_sampler(options.search, derive_key(scenario.seed, "search", first) % 2**32)
         proposals = [study.ask(axes) for _ in range(min(options.batch, options.trials - first))]
         suggested = [_suggest_values(proposal, search) for proposal in proposals]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
@@ -166,7 +166,7 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
         stop = _add_pruning(own_stop, scorer, base.rounds) if options.prune and has_one_seed else own_stop
         runs = [_build_trial_runs(base, number, values, search.seeds, stop) for number, values in new.values()]
         if first == 0 and options.metric is not None:
-            require_metric("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
+            check_metric_is_reported("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
         results = (yield [run for trial in runs for run in trial]) if runs else []
         for index, key in enumerate(new):
             width = len(runs[index])
@@ -198,7 +198,7 @@ def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseD
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     space: dict[str, BaseDistribution] = {}
-    for key, axis in search.axes.items():
+    for key, axis in search.search_space.items():
         if not isinstance(axis, SearchRange):
             space[key] = CategoricalDistribution(range(len(axis)))
         elif _takes_whole_numbers(base, key, axis):
@@ -215,14 +215,18 @@ def _takes_whole_numbers(base: Scenario, key: str, axis: SearchRange) -> bool:
 
 def _suggest_values(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
     return {
-        key: value if isinstance(axis := search.axes[key], SearchRange) else axis[value]
+        key: value if isinstance(axis := search.search_space[key], SearchRange) else axis[value]
         for key, value in trial.params.items()
     }
 
 
 def _build_trial_runs(
-    base: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
-) -> list[Proposed]:
+    base: Scenario,
+    number: int,
+    values: Mapping[str, Any],
+    seeds: Sequence[int] | None,
+    stop: EarlyStoppingConfig | None,
+) -> list[ProposedRun]:
     """Return the hyperparameter values and the scenario for each seed of one search trial."""
     chosen = replace(override(base, [*values.items()]), name=f"{base.name}: {format_settings(values)}"[:200], stop=stop)
     if seeds is None:
@@ -230,12 +234,12 @@ def _build_trial_runs(
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]
 
 
-def _add_pruning(stop: Stop | None, scorer: TrialScorer, last: int) -> Stop | None:
+def _add_pruning(stop: EarlyStoppingConfig | None, scorer: TrialScorer, last: int) -> EarlyStoppingConfig | None:
     """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
     thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (stop is not None and stop.metric not in (None, scorer.metric)):
         return stop
-    stop, stricter = stop or Stop(), max if scorer.higher_is_better else min
+    stop, stricter = stop or EarlyStoppingConfig(), max if scorer.higher_is_better else min
     limits = (*(stop.worse_than or ()), *thresholds)
     joined = {at: stricter(value for round, value in limits if round == at) for at, _ in limits}
     return replace(stop, metric=scorer.metric, worse_than=tuple(joined.items()))

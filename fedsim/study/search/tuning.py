@@ -19,51 +19,51 @@ import numpy as np
 from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.per_client import find_stand_in
+from fedsim.analysis.per_client import get_global_model_metric
 from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuned import Tuning, TuningResult
 from fedsim.core import FedsimError, Problem, ScenarioError
-from fedsim.core.config.spelling import field_name, respell
-from fedsim.metrics.registry import HEADLINES, check_rankable
-from fedsim.scenario import Scenario, as_plain, override, plain_text
+from fedsim.core.config.spelling import replace_key_aliases, resolve_field_name
+from fedsim.metrics.registry import MAIN_METRICS, check_rankable
+from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.types import get_config_keys
 from fedsim.study.batch import PlannedRun, split_finished_runs
-from fedsim.study.search.goals import without_target
-from fedsim.study.workers import run_all
+from fedsim.study.search.goals import remove_stop_target
+from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals
 
-FOLDER = "tuning"
+TUNING_FOLDER = "tuning"
 """The subfolder of a comparison that holds the tuning runs and their database."""
 DEFAULT_VALIDATION = 0.2
 """The fraction of training examples to hold out if the scenario sets no `validation:`."""
-SEED_STEP = 100_000
+TUNING_SEED_OFFSET = 100_000
 """The offset of the tuning seeds from the scenario's seed. A comparison has at most this many seeds."""
-SECTIONS = ("strategy", "client", "uplink", "memory")
+TUNABLE_SECTIONS = ("strategy", "client", "uplink", "memory")
 """The sections that can be tuned per method. All others describe the setting, which the methods share."""
 
-Axes = Mapping[str, tuple[Any, ...]]
+CandidateValues = Mapping[str, tuple[Any, ...]]
 
 
 @dataclass(frozen=True)
-class Asked:
+class TuningRequest:
     """What to tune before a comparison: candidate values by dotted key, the number of seeds, and the metric."""
 
-    axes: Axes
-    seeds: int = 2
+    axes: CandidateValues
+    num_seeds: int = 2
     metric: str | None = None
 
     @classmethod
-    def of(
+    def from_options(
         cls,
         tune: Mapping[str, Any] | Sequence[str] | None,
         seeds: SupportsIndex = 2,
         metric: str | None = None,
-    ) -> Asked | None:
+    ) -> TuningRequest | None:
         """Parse the options `--tune`, `--tune-seeds` and `--tune-metric`. Return None if there is nothing to tune.
 
-        >>> Asked.of(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
+        >>> TuningRequest.from_options(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
         {'client.lr': (0.01, 0.1), 'strategy.beta': (0, 0.5)}
 
         Raises
@@ -87,7 +87,7 @@ class Asked:
         return cls(axes, count, metric)
 
 
-def _parse_tune_options(options: Sequence[str]) -> Axes:
+def _parse_tune_options(options: Sequence[str]) -> CandidateValues:
     """Parse `--tune KEY=VALUE,...` options into the candidate values by key. The values are YAML."""
     candidates: dict[str, tuple[Any, ...]] = {}
     for option in options:
@@ -98,7 +98,7 @@ def _parse_tune_options(options: Sequence[str]) -> Axes:
             )
         if key in candidates:
             raise ScenarioError(f"--tune: {key} is listed twice; give all its values in one option")
-        values = plain_text(f"[{text}]")
+        values = parse_yaml_text(f"[{text}]")
         if not isinstance(values, list):
             raise ScenarioError(f"--tune {option}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
         candidates[key] = _parse_values(key, values[0] if len(values) == 1 and isinstance(values[0], list) else values)
@@ -107,7 +107,7 @@ def _parse_tune_options(options: Sequence[str]) -> Axes:
 
 def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
     listed = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
-    values = [as_plain(value, key) for value in listed]
+    values = [convert_to_yaml_value(value, key) for value in listed]
     if not values:
         raise ScenarioError(f"--tune {key}: give at least one value")
     duplicate = next((value for index, value in enumerate(values) if value in values[:index]), None)
@@ -122,37 +122,41 @@ class TuningPoint:
 
     label: str
     values: Mapping[str, Any]
-    tried: Scenario
-    compared: Scenario
+    tuning_scenario: Scenario
+    comparison_scenario: Scenario
 
 
 @dataclass(frozen=True)
 class TuningGrid:
     """All combinations of hyperparameters to try for each compared method, and why some keys are not tuned."""
 
-    asked: Asked
-    share: float | None
+    request: TuningRequest
+    validation_fraction: float | None
     seeds: tuple[int, ...]
-    cells: tuple[TuningPoint, ...]
-    kept: Mapping[tuple[str, str], str]
+    points: tuple[TuningPoint, ...]
+    skip_reasons: Mapping[tuple[str, str], str]
 
     @property
-    def plan(self) -> list[tuple[TuningPoint, PlannedRun]]:
+    def planned_runs(self) -> list[tuple[TuningPoint, PlannedRun]]:
         """The runs of the grid search, ordered by seed, each with its combination of hyperparameters."""
         return [
             (
                 point,
                 PlannedRun.from_scenario(
-                    f"{point.label}-{format_settings(point.values)}-seed{seed}", replace(point.tried, seed=seed)
+                    f"{point.label}-{format_settings(point.values)}-seed{seed}",
+                    replace(point.tuning_scenario, seed=seed),
                 ),
             )
             for seed in self.seeds
-            for point in self.cells
+            for point in self.points
         ]
 
 
 def build_tuning_grid(
-    request: Asked, scenarios: Mapping[str, Scenario], explicit_keys: Mapping[str, Sequence[str]], seeds: Sequence[int]
+    request: TuningRequest,
+    scenarios: Mapping[str, Scenario],
+    explicit_keys: Mapping[str, Sequence[str]],
+    seeds: Sequence[int],
 ) -> TuningGrid:
     """Return all combinations of hyperparameters to try for each method of a comparison.
 
@@ -176,7 +180,7 @@ def build_tuning_grid(
                 skip_reasons[label, key] = "the entry sets it explicitly"
     _reject_unknown(request.axes, scenarios, skip_reasons)
     tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
-    count = request.seeds * sum(prod(len(request.axes[key]) for key in keys) for keys in tuned.values() if keys)
+    count = request.num_seeds * sum(prod(len(request.axes[key]) for key in keys) for keys in tuned.values() if keys)
     if count > MAX_RUNS:
         raise ScenarioError(f"--tune: needs {count:,} runs, but at most {MAX_RUNS:,} are allowed; list fewer values")
     first = next(iter(scenarios.values()))
@@ -196,21 +200,21 @@ def build_tuning_grid(
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
     if problems:
         raise ScenarioError(list(problems))
-    start = first.seed + SEED_STEP
-    fresh = (seed % 2**63 for seed in range(start, start + request.seeds + len(seeds)) if seed % 2**63 not in seeds)
-    return TuningGrid(request, validation, tuple(islice(fresh, request.seeds)), tuple(points), skip_reasons)
+    start = first.seed + TUNING_SEED_OFFSET
+    fresh = (seed % 2**63 for seed in range(start, start + request.num_seeds + len(seeds)) if seed % 2**63 not in seeds)
+    return TuningGrid(request, validation, tuple(islice(fresh, request.num_seeds)), tuple(points), skip_reasons)
 
 
 def _build_point(label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None) -> TuningPoint:
     compared = override(scenario, [*values.items(), ("validation", None)])
     tried = override(scenario, [*values.items(), ("validation", validation), ("probe", None)])  # Tuning needs no probe.
     name = f"{scenario.name}, {format_settings(values)}"[:200]
-    return TuningPoint(label, values, replace(tried, name=name, stop=without_target(tried.stop)), compared)
+    return TuningPoint(label, values, replace(tried, name=name, stop=remove_stop_target(tried.stop)), compared)
 
 
 def _do_keys_overlap(first: str, second: str) -> bool:
     """Return whether two dotted keys are equal or one contains the other, in any spelling."""
-    first, second = f"{respell(first)}.", f"{respell(second)}."
+    first, second = f"{replace_key_aliases(first)}.", f"{replace_key_aliases(second)}."
     return first.startswith(second) or second.startswith(first)
 
 
@@ -220,21 +224,23 @@ def _lacks_key(config: Any, key: str) -> bool:
         if not is_dataclass(config) or isinstance(config, type):
             return False
         keys = get_config_keys(type(config))
-        name = field_name(part, keys)
+        name = resolve_field_name(part, keys)
         if name not in keys:
             return True
         config = getattr(config, name)
     return False
 
 
-def _reject_unknown(axes: Axes, scenarios: Mapping[str, Scenario], skip_reasons: Mapping[tuple[str, str], str]) -> None:
+def _reject_unknown(
+    axes: CandidateValues, scenarios: Mapping[str, Scenario], skip_reasons: Mapping[tuple[str, str], str]
+) -> None:
     """Raise ScenarioError for keys that cannot be tuned for any method."""
     problems = []
     for key in axes:
         section, _, last = key.rpartition(".")
-        if key.split(".")[0] not in SECTIONS or not section:
-            hint = did_you_mean(key.split(".")[0], SECTIONS)
-            problems.append(f"--tune {key}: only keys under {', '.join(SECTIONS)} can be tuned{hint}")
+        if key.split(".")[0] not in TUNABLE_SECTIONS or not section:
+            hint = did_you_mean(key.split(".")[0], TUNABLE_SECTIONS)
+            problems.append(f"--tune {key}: only keys under {', '.join(TUNABLE_SECTIONS)} can be tuned{hint}")
         elif all((label, key) in skip_reasons for label in scenarios):
             lacking = [_lacks_key(scenario, key) for scenario in scenarios.values()]
             if all(lacking):
@@ -262,8 +268,8 @@ def run_grid(
     lanes: bool,
     overwrite: bool,
     signals: StopSignals,
-    tell: Callable[[ComparedRun], None] | None,
-    say: Callable[[str], None] | None,
+    on_result: Callable[[ComparedRun], None] | None,
+    on_progress: Callable[[str], None] | None,
 ) -> tuple[Tuning, dict[str, Scenario]]:
     """Run the grid search that precedes a comparison. Return its results and the best scenario for each method.
 
@@ -274,39 +280,45 @@ def run_grid(
     TuningError : a run failed for a reason other than divergence.
     Stopped : the study was interrupted. All runs have been saved.
     """
-    plan = grid.plan
+    plan = grid.planned_runs
     runs = [item for _, item in plan]
-    results, jobs = split_finished_runs(parent / FOLDER, runs, overwrite=overwrite)
+    results, jobs = split_finished_runs(parent / TUNING_FOLDER, runs, overwrite=overwrite)
 
     def record(index: int, outcome: RunResult) -> None:
         results[index] = outcome
-        if tell is not None:
+        if on_result is not None:
             point = plan[index][0]
-            tell(ComparedRun(f"{point.label}, {format_settings(point.values)}", runs[index].scenario.seed, outcome))
+            on_result(
+                ComparedRun(f"{point.label}, {format_settings(point.values)}", runs[index].scenario.seed, outcome)
+            )
 
-    if say is not None:
+    if on_progress is not None:
         reused_note = f", {len(results)} of them finished before" if results else ""
-        say(f"tuning {', '.join(grid.asked.axes)}: {len(runs)} runs{reused_note}")
-    run_all(jobs, parallel, lanes=lanes, signals=signals, done=record, here=True, say=say)
+        on_progress(f"tuning {', '.join(grid.request.axes)}: {len(runs)} runs{reused_note}")
+    run_study_jobs(
+        jobs, parallel, lanes=lanes, signals=signals, on_result=record, allow_in_process=True, on_progress=on_progress
+    )
     outcomes = [results[index] for index in range(len(plan))]
     _raise_on_failures(plan, outcomes)
-    metric = grid.asked.metric or _choose_default_metric(outcomes)
+    metric = grid.request.metric or _choose_default_metric(outcomes)
     final_values = [_read_final_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
     averaged = min((len(run_values) for run_values in final_values if run_values), default=last)
-    width = len(grid.cells)
+    width = len(grid.points)
     # Runs are ordered by seed, so those of one cell are `width` apart.
     tried = tuple(
-        TuningResult(point.label, point.values, tuple(values[index::width])) for index, point in enumerate(grid.cells)
+        TuningResult(point.label, point.values, tuple(values[index::width])) for index, point in enumerate(grid.points)
     )
-    result = Tuning(metric, grid.share, grid.asked.axes, grid.seeds, tried, grid.kept, last, averaged)
+    result = Tuning(
+        metric, grid.validation_fraction, grid.request.axes, grid.seeds, tried, grid.skip_reasons, last, averaged
+    )
     best = {
-        label: next(point.compared for point, item in zip(grid.cells, tried, strict=True) if item is picked)
+        label: next(point.comparison_scenario for point, item in zip(grid.points, tried, strict=True) if item is picked)
         for label, picked in result.best_by_method.items()
     }
-    if say is not None:
+    if on_progress is not None:
         for line in result.summary_lines:
-            say(line)
+            on_progress(line)
     return result, best
 
 
@@ -336,14 +348,14 @@ def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
     if personal := next(filter(None, (outcome.personal_metric for outcome in outcomes)), None):
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
-    return next((name for name in HEADLINES if name in reported), HEADLINES[0])
+    return next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])
 
 
 def _read_final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
     """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
     if outcome.exit_code:
         return []
-    metric = metric if metric in outcome.final else find_stand_in(metric)
+    metric = metric if metric in outcome.final else get_global_model_metric(metric)
     if last == 1 and metric in outcome.final:
         return [float(outcome.final[metric])]
     rows = load_run(outcome.folder)

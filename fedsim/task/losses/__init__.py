@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 
 
 @cache
-def catalogue() -> Mapping[str, type[Any]]:
+def get_catalog() -> Mapping[str, type[Any]]:
     """Return the config class of each built-in loss, by the name that selects it in `task.loss`.
 
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['bce', 'cross_entropy', 'huber', 'mse', 'token_cross_entropy']
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core import Targets
-from fedsim.task.loss import Answer
+from fedsim.core import TargetSpec
+from fedsim.task.loss import OutputKind
 from fedsim.task.losses.numbers import ElementwiseLoss
 
 if TYPE_CHECKING:
@@ -22,25 +22,25 @@ class Bce(ElementwiseLoss):
     """
 
     kind: Literal["bce"] = "bce"
-    answers: ClassVar[Answer] = "yes or no"
-    usual: ClassVar[tuple[str, ...]] = ("accuracy",)
-    stacked: ClassVar[bool] = True
+    model_output_kind: ClassVar[OutputKind] = "yes or no"
+    default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
+    has_analytic_gradient: ClassVar[bool] = True
 
-    def entries(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the binary cross-entropy between each logit and its target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message if the targets have masked entries or more than two classes, and None otherwise."""
-        if targets.masked:
+        if targets.has_masked_targets:
             return "bce cannot leave out targets of -100; use token_cross_entropy, with two outputs per position"
-        if targets.classes > 2:
-            return f"bce is for targets 0 and 1, but there are {targets.classes} labels; use cross_entropy"
+        if targets.num_classes > 2:
+            return f"bce is for targets 0 and 1, but there are {targets.num_classes} labels; use cross_entropy"
         return None
 
-    def scores(self, output: Tensor) -> Tensor:
+    def compute_fisher_scores(self, output: Tensor) -> Tensor:
         """Return sqrt(p (1 - p)) z for logits z and p = sigmoid(z). Its squared gradient is the Fisher information.
 
         The square root is detached from the graph.
@@ -48,12 +48,14 @@ class Bce(ElementwiseLoss):
         probability = output.detach().sigmoid()
         return (probability * (1.0 - probability)).sqrt() * output
 
-    def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
+    def compute_loss_and_gradient(
+        self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted binary cross-entropy, and its gradient with respect to the logits.
 
         For K logits z per example, the gradient is scale * (sigmoid(z) - y) / K.
         """
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
-        losses = self.entries(output, wanted).mean(2).mul_(scale).sum(1)
+        losses = self.compute_elementwise(output, wanted).mean(2).mul_(scale).sum(1)
         # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core import Targets
-from fedsim.task.loss import Answer, Loss
+from fedsim.core import TargetSpec
+from fedsim.task.loss import Loss, OutputKind
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -17,23 +17,23 @@ class CrossEntropy(Loss):
     """Softmax cross-entropy, -log softmax(output)[y], for one label per example and one output per class."""
 
     kind: Literal["cross_entropy"] = "cross_entropy"
-    answers: ClassVar[Answer] = "classes"
-    usual: ClassVar[tuple[str, ...]] = ("accuracy",)
-    stacked: ClassVar[bool] = True
+    model_output_kind: ClassVar[OutputKind] = "classes"
+    default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
+    has_analytic_gradient: ClassVar[bool] = True
 
-    def of(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the cross-entropy of each example, given logits (batch, classes) and labels (batch,)."""
         from torch.nn.functional import cross_entropy
 
         return cross_entropy(output, y, reduction="none")
 
-    def outputs(self, targets: Targets) -> int:
+    def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs, which is the number of classes."""
-        return targets.classes
+        return targets.num_classes
 
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message unless the targets are one class label per example."""
-        if targets.numbers:
+        if targets.is_regression:
             return "cross_entropy is for class labels, but the targets are numbers; use mse or huber for regression"
         if targets.shape:
             return (
@@ -42,17 +42,17 @@ class CrossEntropy(Loss):
             )
         return None
 
-    def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the logits and labels unchanged, because they already have the form that the metrics expect."""
         return output, y
 
-    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss of a batch as a scalar tensor."""
         from torch.nn.functional import cross_entropy
 
         return cross_entropy(output, y)
 
-    def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
+    def compute_weighted_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`.
 
         It multiplies by one-hot labels, because indexing has no deterministic backward pass on some GPUs.
@@ -63,7 +63,7 @@ class CrossEntropy(Loss):
         onehot = (y[:, None] == torch.arange(logs.shape[1], device=y.device)).to(logs.dtype)
         return -((logs * onehot).sum(1) * scale).sum()
 
-    def scores(self, output: Tensor) -> Tensor:
+    def compute_fisher_scores(self, output: Tensor) -> Tensor:
         """Return sqrt(p) log p for each class probability p. Its squared gradients sum to the Fisher information.
 
         The square root is detached from the graph.
@@ -73,7 +73,9 @@ class CrossEntropy(Loss):
         logs = torch.log_softmax(output, dim=-1)
         return (0.5 * logs.detach()).exp() * logs  # exp(log p / 2) = sqrt(p)
 
-    def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
+    def compute_loss_and_gradient(
+        self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted cross-entropy, and its gradient with respect to the logits.
 
         For logits z, the gradient is scale * (softmax(z) - onehot(y)). The class axis is moved to the front, because a

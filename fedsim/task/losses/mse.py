@@ -16,17 +16,19 @@ class Mse(ElementwiseLoss):
     """Squared error (output - y)^2 for regression, averaged over the elements of an example's target."""
 
     kind: Literal["mse"] = "mse"
-    stacked: ClassVar[bool] = True
+    has_analytic_gradient: ClassVar[bool] = True
 
-    def entries(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the squared difference between each output and its target."""
         return (output - y).square()
 
-    def scores(self, output: Tensor) -> Tensor:
+    def compute_fisher_scores(self, output: Tensor) -> Tensor:
         """Return the output itself. Its squared gradient is the Fisher information of a unit-variance Gaussian."""
         return output
 
-    def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
+    def compute_loss_and_gradient(
+        self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted squared error, and its gradient with respect to the outputs.
 
         For K outputs z per example, the gradient is scale * 2 (z - y) / K.

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from math import prod
 from typing import TYPE_CHECKING, ClassVar
 
-from fedsim.core import Targets
-from fedsim.task.loss import Answer, Loss
+from fedsim.core import TargetSpec
+from fedsim.task.loss import Loss, OutputKind
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -18,26 +18,26 @@ if TYPE_CHECKING:
 class ElementwiseLoss(Loss):
     """A loss that compares outputs and targets elementwise, and averages over the elements of each example."""
 
-    answers: ClassVar[Answer] = "numbers"
-    usual: ClassVar[tuple[str, ...]] = ("mse", "mae", "r2")
+    model_output_kind: ClassVar[OutputKind] = "numbers"
+    default_metric_names: ClassVar[tuple[str, ...]] = ("mse", "mae", "r2")
 
     @abstractmethod
-    def entries(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_elementwise(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the loss of each element, for outputs and targets of the same shape and dtype."""
 
-    def of(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return each example's loss, averaged over its elements. Outputs and targets must have equally many."""
-        return self.entries(*self.read(output, y)).reshape(len(y), -1).mean(1)
+        return self.compute_elementwise(*self.reshape_for_metrics(output, y)).reshape(len(y), -1).mean(1)
 
-    def outputs(self, targets: Targets) -> int:
+    def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs, which is the number of elements in a target."""
         return targets.size
 
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return None, because an elementwise loss accepts any targets. Class labels are treated as numbers."""
         return None
 
-    def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Reshape the outputs to the targets' shape, and convert the targets to the outputs' dtype."""
         if prod(output.shape) != prod(y.shape):
             raise ValueError(

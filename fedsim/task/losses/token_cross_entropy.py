@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core import Targets
+from fedsim.core import TargetSpec
 from fedsim.core.input_fields import IGNORE_INDEX
-from fedsim.task.loss import Answer, MaskableLoss
-from fedsim.task.masking import cut_padding, select_unmasked
+from fedsim.task.loss import MaskableLoss, OutputKind
+from fedsim.task.masking import select_unmasked, trim_target_padding
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -22,15 +22,15 @@ class TokenCrossEntropy(MaskableLoss):
     """
 
     kind: Literal["token_cross_entropy"] = "token_cross_entropy"
-    answers: ClassVar[Answer] = "classes"
-    usual: ClassVar[tuple[str, ...]] = ("accuracy", "perplexity")
+    model_output_kind: ClassVar[OutputKind] = "classes"
+    default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy", "perplexity")
 
-    def of(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return each sequence's mean cross-entropy over its unmasked tokens, or 0 if all of them are masked."""
         losses, counts = _compute_token_losses(output, y)
         return losses.mean(1) / (counts.clamp(min=1) / losses.shape[1])  # The divisor is 1 if nothing is masked.
 
-    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+    def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
         import torch
 
@@ -39,18 +39,18 @@ class TokenCrossEntropy(MaskableLoss):
         # The two means differ only in rounding. With masks, the gradient is bitwise that of transformers.
         return torch.where(count == losses.numel(), losses.mean(1).mean(), losses.sum() / count.clamp(min=1))
 
-    def outputs(self, targets: Targets) -> int:
+    def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs per token, which is the vocabulary size."""
-        return targets.classes
+        return targets.num_classes
 
-    def refusal(self, targets: Targets) -> str | None:
+    def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message unless the targets are token sequences."""
-        if targets.numbers or not targets.shape:
-            kind = "numbers" if targets.numbers else "single labels"
+        if targets.is_regression or not targets.shape:
+            kind = "numbers" if targets.is_regression else "single labels"
             return f"token_cross_entropy is for token sequences, but the targets are {kind}"
         return None
 
-    def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Flatten a batch of sequences to the logits (tokens, vocabulary) and targets of its unmasked tokens."""
         return select_unmasked(output, y)
 
@@ -59,7 +59,7 @@ def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Return the cross-entropy of each token (0 if it is masked), and each sequence's number of unmasked tokens."""
     from torch.nn.functional import cross_entropy
 
-    y = cut_padding(output, y)
+    y = trim_target_padding(output, y)
     if output.shape[:-1] != y.shape:
         raise ValueError(
             f"token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length); got outputs "

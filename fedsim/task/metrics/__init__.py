@@ -7,21 +7,21 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 
-brought: dict[str, Any] = {}
+configured_metrics: dict[str, Any] = {}
 """The metrics of all tasks that were created in this process, by name. A later metric replaces an earlier one of the
 same name."""
 
 
 @cache
-def catalogue() -> Mapping[str, type[Any]]:
+def get_catalog() -> Mapping[str, type[Any]]:
     """Return the config class of each built-in metric, by the name that selects it in `task.metrics`.
 
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['accuracy', 'auroc', 'f1', 'f1_binary', 'f1_macro', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
     """
-    return discover(__name__, __path__, "kind")
+    return discover_config_classes(__name__, __path__, "kind")
 
 
 def expand_metric_name(short_name: str) -> dict[str, Any]:
@@ -36,11 +36,11 @@ def expand_metric_name(short_name: str) -> dict[str, Any]:
 
 def find_configured_metric(name: str) -> Any:
     """Return the metric with this name from a scenario loaded in this process, or else the built-in one, or None."""
-    return brought.get(name) or find_builtin_metric(name)
+    return configured_metrics.get(name) or find_builtin_metric(name)
 
 
 def find_builtin_metric(name: str) -> Any:
     """Return the built-in metric with a name such as `top_5`, or None if there is none."""
     options = expand_metric_name(name)
-    cls = catalogue().get(options.pop("kind"))
+    cls = get_catalog().get(options.pop("kind"))
     return None if cls is None or name == "top_k" else cls(**options)

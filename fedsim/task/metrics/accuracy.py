@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import MeanMetric, Measured, predict_labels, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, MeanMetric, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -19,9 +19,9 @@ class Accuracy(MeanMetric):
     kind: Literal["accuracy"] = "accuracy"
     meaning: ClassVar[str] = "share of the held-out split that the global model labels correctly"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the number of correct predictions and the number of labels."""
         return to_float_arrays((predict_labels(output, y) == y).sum(), y.numel())

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, are_class_scores, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_class_scores, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,26 +29,26 @@ class Auroc(TaskMetric):
     kind: Literal["auroc"] = "auroc"
     meaning: ClassVar[str] = "area under the ROC curve of the global model on the held-out split, macro"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
-    def problems(self) -> Iterator[tuple[str, str]]:
+    def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the package torchmetrics is not installed."""
         if find_spec("torchmetrics") is None:
             yield "", "auroc needs the package torchmetrics; run pip install torchmetrics"
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return a batch's outputs and targets as arrays, because the ROC curve needs those of all examples."""
         classes = are_class_scores(output, y)
         return to_float_arrays(
             output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1)
         )
 
-    def add(self, one: Measured, other: Measured) -> Measured:
+    def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         """Concatenate the outputs and the targets of two batches."""
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the mean AUROC over the classes with both positive and negative examples, or NaN if there are none."""
         output, y = totals
         if output.ndim > y.ndim:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, are_class_scores, predict_labels, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_class_scores, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,10 +29,10 @@ class F1(TaskMetric):
         "F1 of the global model on the held-out split: macro F1, but positive-class F1 for a single `bce` output"
     )
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count each label's true, predicted and actual positives in a batch. A last flag is 1 for class scores."""
         import torch
 
@@ -46,14 +46,14 @@ class F1(TaskMetric):
         is_predicted, is_actual = predicted.reshape(len(y), -1) > 0, y.reshape(len(y), -1) > 0
         return to_float_arrays((is_predicted & is_actual).sum(0), is_predicted.sum(0), is_actual.sum(0), 0)
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the labels, given the counts of all batches."""
         correct, predicted, actual, classes = totals
         scores = 2 * correct / np.maximum(predicted + actual, 1)
         return float(scores[(predicted + actual > 0) | (classes == 0)].mean())
 
 
-def count_by_class(output: Tensor, y: Tensor) -> Measured:
+def count_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
     """Count each class's true, predicted and actual positives for F1. A single binary output counts as two classes."""
     import torch
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import ScenarioError
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.f1 import count_by_class
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ class F1Binary(TaskMetric):
     kind: Literal["f1_binary"] = "f1_binary"
     meaning: ClassVar[str] = "F1 of the positive class of the global model on the held-out split"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count the true, predicted and actual positives of class 1. The task must have exactly two classes."""
         *counts, by_class = count_by_class(output, y)
         if not by_class or len(counts[0]) != 2:
@@ -35,7 +35,7 @@ class F1Binary(TaskMetric):
             raise ScenarioError(f"task.metrics: f1_binary needs two classes, but the model has {got}; use f1_macro")
         return tuple(count[1:] for count in counts)
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the F1 score of the positive class, 2 TP / (2 TP + FP + FN), given the counts of all batches."""
         correct, predicted, actual = (float(count[0]) for count in totals)
         return 2 * correct / max(predicted + actual, 1.0)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.f1 import F1, count_by_class
 
 if TYPE_CHECKING:
@@ -24,13 +24,13 @@ class F1Macro(TaskMetric):
     kind: Literal["f1_macro"] = "f1_macro"
     meaning: ClassVar[str] = "macro F1 of the global model on the held-out split: the mean over the classes"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return each class's true positives, predicted positives and actual positives."""
         return count_by_class(output, y)
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the classes, given the counts of all batches."""
         return F1().value(totals)

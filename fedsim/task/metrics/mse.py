@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import MeanMetric, Measured, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, MeanMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -19,8 +19,8 @@ class MeanSquaredError(MeanMetric):
     kind: Literal["mse"] = "mse"
     meaning: ClassVar[str] = "mean squared error of the global model on the held-out split"
     better: ClassVar[Literal["higher", "lower"]] = "lower"
-    of: ClassVar[tuple[Answer, ...]] = ("numbers",)
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("numbers",)
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the sum of squared errors and the number of elements."""
         return to_float_arrays((output.double() - y.double()).square().sum(), y.numel())

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -21,15 +21,15 @@ class Perplexity(TaskMetric):
     kind: Literal["perplexity"] = "perplexity"
     meaning: ClassVar[str] = "perplexity of the global model on the held-out split: exp of a token's mean cross-entropy"
     better: ClassVar[Literal["higher", "lower"]] = "lower"
-    of: ClassVar[tuple[Answer, ...]] = ("classes",)
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes",)
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the sum of cross-entropies, and how many tokens there are."""
         from torch.nn.functional import cross_entropy
 
         return to_float_arrays(cross_entropy(output, y, reduction="none").double().sum(), len(y))
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return the perplexity, exp(mean cross-entropy per token), or infinity if it overflows."""
         total, count = totals
         with np.errstate(over="ignore"):

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -25,17 +25,17 @@ class R2(TaskMetric):
     kind: Literal["r2"] = "r2"
     meaning: ClassVar[str] = "coefficient of determination R^2 of the global model on the held-out split"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    signed: ClassVar[bool] = True
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("numbers",)
+    can_be_negative: ClassVar[bool] = True
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("numbers",)
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return a batch's size, target mean, sum of squared deviations from that mean, and sum of squared errors."""
         targets, predictions = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
         mean = targets.mean(0)
         return to_float_arrays(len(y), mean, (targets - mean).square().sum(0), (targets - predictions).square().sum(0))
 
-    def add(self, one: Measured, other: Measured) -> Measured:
+    def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         """Combine the counts, means and sums of squares of two batches, without losing precision."""
         (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
         difference = mean2 - mean
@@ -46,7 +46,7 @@ class R2(TaskMetric):
             error + error2,
         )
 
-    def value(self, totals: Measured) -> float:
+    def value(self, totals: BatchStatistics) -> float:
         """Return R^2, averaged over the elements of the target."""
         _, _, spread, error = totals
         varies = spread > 0

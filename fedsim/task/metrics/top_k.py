@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Le
 
-from fedsim.task.loss import Answer
-from fedsim.task.metric import MeanMetric, Measured, to_float_arrays
+from fedsim.task.loss import OutputKind
+from fedsim.task.metric import BatchStatistics, MeanMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -26,8 +26,8 @@ class TopK(MeanMetric):
     """The number of highest-scoring classes that count as a hit."""
     meaning: ClassVar[str] = "share of the held-out split whose label is among the k classes with the highest scores"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
-    most: ClassVar[float] = 1.0
-    of: ClassVar[tuple[Answer, ...]] = ("classes",)
+    largest_possible_value: ClassVar[float] = 1.0
+    supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes",)
 
     @property
     def name(self) -> str:
@@ -35,11 +35,11 @@ class TopK(MeanMetric):
         return f"top_{self.k}"
 
     @property
-    def told(self) -> str:
+    def formatted_description(self) -> str:
         """A one-line description of top-k accuracy that includes the value of k."""
         return self.meaning.replace("the k classes", f"the {self.k} classes")
 
-    def measure(self, output: Tensor, y: Tensor) -> Measured:
+    def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the number of examples whose label is among the k highest scores, and the number of examples."""
         import torch
 

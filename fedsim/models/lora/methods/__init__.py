@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from functools import cache
 
-from fedsim.core.config.catalogue import discover
+from fedsim.core.config.catalogue import discover_config_classes
 from fedsim.models.lora.methods.base import LoraMethod
 
-__all__ = ["LoraMethod", "catalogue"]
+__all__ = ["LoraMethod", "get_catalog"]
 
 
 @cache
-def catalogue() -> dict[str, type[LoraMethod]]:
+def get_catalog() -> dict[str, type[LoraMethod]]:
     """Return the class of each federated LoRA method.
 
     Returns
@@ -20,7 +20,7 @@ def catalogue() -> dict[str, type[LoraMethod]]:
 
     Examples
     --------
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['fedex', 'fedit', 'fedsa', 'ffa', 'rolora']
     """
-    return discover(__name__, __path__, "name")
+    return discover_config_classes(__name__, __path__, "name")

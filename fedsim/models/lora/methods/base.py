@@ -21,19 +21,19 @@ class LoraMethod:
     Examples
     --------
     >>> from fedsim.models.lora.methods.rolora import RoLora
-    >>> RoLora().paused(round=1)
+    >>> RoLora().get_paused_factor(round=1)
     'A'
     """
 
     name: str = ""
 
-    frozen: ClassVar[Factor | None] = None
+    frozen_factor: ClassVar[Factor | None] = None
     """The LoRA factor (A or B) that is never trained and keeps its initial value, or None."""
-    private: ClassVar[Factor | None] = None
+    private_factor: ClassVar[Factor | None] = None
     """The LoRA factor (A or B) that each client keeps and does not send to the server, or None."""
-    moves_base: ClassVar[bool] = False
+    updates_base_weights: ClassVar[bool] = False
     """Whether the server adds the error of averaging the factors separately to the frozen pretrained weights."""
 
-    def paused(self, round: int) -> Factor | None:
+    def get_paused_factor(self, round: int) -> Factor | None:
         """Return the LoRA factor (A or B) that is not trained in this round but is in others, or None."""
         return None

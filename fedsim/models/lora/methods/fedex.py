@@ -32,10 +32,10 @@ class FedEx(LoraMethod):
     """FedEx-LoRA: aggregate both LoRA factors, and add the aggregation error to the pretrained weights."""
 
     name: str = "fedex"
-    moves_base: ClassVar[bool] = True
+    updates_base_weights: ClassVar[bool] = True
 
 
-def factorize_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vector, Vector]:
+def factorize_aggregation_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vector, Vector]:
     """Return the LoRA aggregation error of one layer as a sum of low-rank products, without forming the matrix.
 
     The result is L (k, m, r) and R (k, r, n) with sum_j L_j R_j = sum_j c_j dB_j dA_j - dB* dA*, for k updates of rank
@@ -49,12 +49,12 @@ def factorize_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vec
     return coefficients[:, None, None] * d_b, d_a - np.einsum("j,jrn->rn", coefficients, d_a)
 
 
-def bound_error_rank(coefficients: Vector, rank: int) -> int:
+def compute_aggregation_error_rank(coefficients: Vector, rank: int) -> int:
     """Return an upper bound on the rank of FedEx-LoRA's aggregation error, which sets the size of its download.
 
     If the coefficients sum to 1, one client's term follows from the others, and the rank is lower.
 
-    >>> bound_error_rank(np.array([0.5, 0.5]), 8), bound_error_rank(np.array([2.0, 0.5, 0.0]), 8)
+    >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8), compute_aggregation_error_rank(np.array([2.0, 0.5, 0.0]), 8)
     (8, 16)
     """
     return rank * (int(np.count_nonzero(coefficients)) - int(abs(coefficients.sum() - 1.0) < 1e-12))

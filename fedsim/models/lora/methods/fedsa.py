@@ -21,4 +21,4 @@ class FedSa(LoraMethod):
     """FedSA-LoRA: the server aggregates the LoRA factor A, and each client keeps its own factor B."""
 
     name: str = "fedsa"
-    private: ClassVar[Factor] = "B"
+    private_factor: ClassVar[Factor] = "B"

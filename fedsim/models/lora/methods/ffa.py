@@ -22,4 +22,4 @@ class Ffa(LoraMethod):
     """FFA-LoRA: freeze the LoRA factor A, and train and aggregate only the factor B."""
 
     name: str = "ffa"
-    frozen: ClassVar[Factor] = "A"
+    frozen_factor: ClassVar[Factor] = "A"

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.core.clusters import ClusterRule
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
-def check_inner_rules(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:
+def check_inner_rules(
+    sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], ProblemIterator]
+) -> ProblemIterator:
     """Check the aggregation rule inside each clustered strategy as if it were the scenario's strategy.
 
     Checks that need the model or the probe are skipped, because they apply to the outer strategy.
@@ -23,34 +25,34 @@ def check_inner_rules(sections: Mapping[str, Any], check: Callable[[Mapping[str,
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
-@about("engine.kind=flower")
-def check_clusters_engine(engine: Any, strategy: Any) -> Found:
+@register_check("engine.kind=flower")
+def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
     if isinstance(strategy, ClusterRule):
         text = f"{strategy.name} must query the clients before each round, which Flower's engine does not support"
         yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
 
-@about("client.app")
-def check_clusters_app(client: LocalWork, strategy: Any) -> Found:
+@register_check("client.app")
+def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a Flower app if clients are assigned to clusters by their training loss, which fedsim cannot compute."""
-    if isinstance(strategy, ClusterRule) and strategy.starts > 1:
+    if isinstance(strategy, ClusterRule) and strategy.num_initial_models > 1:
         yield (
             ("client", "app"),
             f"a Flower app reads its own examples, but {strategy.name} needs access to each client's data",
         )
 
 
-@about("model.per_node")
-def check_starting_points(data: Any, model: Any, strategy: Any) -> Found:
+@register_check("model.per_node")
+def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterator:
     """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
     if strategy.name != "gossip" and not isinstance(strategy, ClusterRule):
         yield (
             ("model", "init"),
             f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
         )
-    elif isinstance(strategy, ClusterRule) and len(model.starts) != strategy.starts:
-        text = f"one starting point for each of its models ({strategy.starts}), got {len(model.starts)}"
+    elif isinstance(strategy, ClusterRule) and len(model.starts) != strategy.num_initial_models:
+        text = f"one starting point for each of its models ({strategy.num_initial_models}), got {len(model.starts)}"
         yield ("model", "init"), f"{strategy.name} takes {text}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.starts) != data.num_clients:
         yield ("model", "init"), f"give one starting point per client ({data.num_clients}), got {len(model.starts)}"

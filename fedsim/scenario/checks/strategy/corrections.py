@@ -7,36 +7,36 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import Problem, play
-from fedsim.core import Correction, FedsimError, LocalWork, Rule
-from fedsim.core.contracts import Setting
+from fedsim.conformance.play import QuadraticProblem, simulate
+from fedsim.core import Correction, FedsimError, LocalTrainingConfig, Rule
+from fedsim.core.contracts import CorrectionContext
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.triggers import Found, about, trial_population_size
+from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check
 from fedsim.scenario.sections import MemoryOptions
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
 
-@about("strategy.correction", "strategy.corrected_by()", each=True)
+@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
 def check_correction_fits(
-    strategy: Any, client: LocalWork, participation: Participation, memory: MemoryOptions
-) -> Found:
+    strategy: Any, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
+) -> ProblemIterator:
     """Check that a client drift correction works with the aggregation rule, local training and participation."""
-    correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
+    correction = strategy.get_correction() if isinstance(strategy, Rule) else None
     if correction is None:  # Gossip strategies have an unrelated option with the same name.
         return
     if client.app is not None or client.work.name != "sgd":
         text = "modifies every gradient, but custom training takes its own steps; remove one of them"
         yield ("strategy", "correction"), text
-    for key, message in correction.problems_in(Setting(strategy, client, participation, memory)):
+    for key, message in correction.find_problems_in(CorrectionContext(strategy, client, participation, memory)):
         yield tuple(key.split(".")), message
 
 
-@about("strategy.correction", "strategy.corrected_by()", each=True)
+@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
 def check_full_participation(
     strategy: Any, participation: Participation, devices: Devices | None, on_client_error: str
-) -> Found:
+) -> ProblemIterator:
     """Require full participation for a client drift correction that needs every client in every round."""
     correction = _get_full_participation_correction(strategy)
     if correction is None:
@@ -55,38 +55,38 @@ def check_full_participation(
         yield ("on_client_error",), f"{text}, but `drop` continues without failed clients; use `fail`"
 
 
-@about("strategy.correction", "strategy.corrected_by()", each=True)
-def check_plain_average(strategy: Any) -> Found:
+@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
+def check_plain_average(strategy: Any) -> ProblemIterator:
     """Reject server options that deviate from plain averaging, if a client drift correction depends on it."""
     correction = _get_full_participation_correction(strategy)
     if correction is None:
         return
-    text = f"cannot be used with {correction.name}: {correction.everybody}; remove this key"
+    text = f"cannot be used with {correction.name}: {correction.full_participation_reason}; remove this key"
     for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
     if not _matches_fedavg(strategy, correction):
-        text = f"cannot be used with {strategy.name}, which does not take a plain average: {correction.everybody}"
+        text = f"cannot be used with {strategy.name}, which does not take a plain average: {correction.full_participation_reason}"
         yield ("strategy", "correction"), f"{text}; use fedavg"
 
 
 def _get_full_participation_correction(strategy: Any) -> Any:
     """Return a strategy's client drift correction if it needs full participation, and None otherwise."""
-    correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
-    return None if correction is None or correction.everybody is None else correction
+    correction = strategy.get_correction() if isinstance(strategy, Rule) else None
+    return None if correction is None or correction.full_participation_reason is None else correction
 
 
 def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
     """Return whether an aggregation rule equals FedAvg under full participation, when both use a drift correction."""
-    count = trial_population_size(rule)
+    count = get_dry_run_client_count(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
     ones = np.ones(count)
-    problem = Problem(centers, ones + np.arange(count) % 2, steps=1, probabilities=ones)
+    problem = QuadraticProblem(centers, ones + np.arange(count) % 2, steps=1, probabilities=ones)
     default_rate = replace(rule, server_lr=1.0, server_schedule=None)
     try:
         finals = [
-            [*play(candidate, problem, [range(count)] * 3)][-1]
+            [*simulate(candidate, problem, [range(count)] * 3)][-1]
             for candidate in (default_rate, FedAvg(correction=correction))
         ]
     except FedsimError:  # This separate error is reported when the run is assembled.
@@ -94,11 +94,11 @@ def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
     return bool(np.allclose(finals[0].params, finals[1].params, rtol=1e-9))
 
 
-@about("strategy.informed", each=True)
-def check_fisher_information(strategy: Any, task: LearningTask | None, client: LocalWork) -> Found:
+@register_check("strategy.informed", for_each_strategy=True)
+def check_fisher_information(strategy: Any, task: LearningTask | None, client: LocalTrainingConfig) -> ProblemIterator:
     """Require a likelihood loss and access to the clients' data for strategies that use Fisher information."""
     loss = None if task is None else task.loss
-    if loss is not None and not loss.informs:
+    if loss is not None and not loss.has_fisher_scores:
         text = f"{strategy.name} needs Fisher information, which the loss {loss.kind} does not define"
         yield ("task", "loss"), f"{text}; use cross_entropy, mse or bce"
     if client.app is not None:

@@ -5,76 +5,83 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from fedsim.core import LocalWork
+from fedsim.core import LocalTrainingConfig
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.scenario.checks.triggers import Found, about
+from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.fedavg import FedAvg
 
-NOISE, DELTA = ("strategy", "server_noise"), ("strategy", "dp_delta")
+NOISE_KEY, DELTA_KEY = ("strategy", "server_noise"), ("strategy", "dp_delta")
 
 
-@about("client.clip_update")
-def check_clipping_has_server(client: LocalWork, strategy: Any) -> Found:
+@register_check("client.clip_update")
+def check_clipping_has_server(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject update clipping in gossip, where clients exchange models."""
     if strategy.name == "gossip":
         yield ("client", "clip_update"), "clips updates sent to a server, but gossip clients send models; remove it"
 
 
-@about("strategy.server_noise", each=True)
-def check_sensitivity_is_known(strategy: Any) -> Found:
+@register_check("strategy.server_noise", for_each_strategy=True)
+def check_sensitivity_is_known(strategy: Any) -> ProblemIterator:
     """Reject differential privacy noise if the maximum influence of one client on the aggregate is unknown."""
     if type(strategy) is not FedAvg:
-        yield NOISE, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
+        yield NOISE_KEY, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
     if strategy.correction is not None:
         text = "cannot be combined with a correction, whose extra vectors and starting points are not clipped"
-        yield NOISE, f"{text}; remove one of them"
+        yield NOISE_KEY, f"{text}; remove one of them"
     if strategy.normalise == "inverse_probability" and strategy.probabilities == "estimated":
-        yield NOISE, "needs a bound on each client's weight, which estimated probabilities lack; list the probabilities"
+        yield (
+            NOISE_KEY,
+            "needs a bound on each client's weight, which estimated probabilities lack; list the probabilities",
+        )
 
 
-@about("strategy.server_noise", each=True)
-def check_noise_has_a_scale(strategy: Any, client: LocalWork) -> Found:
+@register_check("strategy.server_noise", for_each_strategy=True)
+def check_noise_has_clipping_norm(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Require a clipping norm for differential privacy noise, because the noise is a multiple of that norm."""
     if client.clip_update is None:
-        yield NOISE, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
+        yield NOISE_KEY, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
 
 
-@about("strategy.server_noise", each=True)
-def check_updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
+@register_check("strategy.server_noise", for_each_strategy=True)
+def check_updates_are_not_compressed(strategy: Any, uplink: Any) -> ProblemIterator:
     """Reject compression with differential privacy noise, because a decoded update can exceed the clipping norm."""
     if uplink is not None:
         text = "cannot be combined with uplink, because a decoded update can be longer than client.clip_update"
-        yield NOISE, f"{text}; remove one of them"
+        yield NOISE_KEY, f"{text}; remove one of them"
 
 
-@about("strategy.dp_delta", each=True)
-def check_noise_can_be_accounted(strategy: Any) -> Found:
+@register_check("strategy.dp_delta", for_each_strategy=True)
+def check_noise_multiplier_range(strategy: Any) -> ProblemIterator:
     """Require a noise multiplier in the range that the privacy accountant supports."""
     if not 0.1 <= strategy.server_noise <= 1e6:
-        yield DELTA, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
+        yield DELTA_KEY, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
 
 
-@about("strategy.dp_delta", each=True)
+@register_check("strategy.dp_delta", for_each_strategy=True)
 def check_every_sampled_client_replies(
     strategy: Any, devices: Devices | None, faults: Faults | None, on_client_error: str
-) -> Found:
+) -> ProblemIterator:
     """Reject privacy accounting if sampled clients can drop out, because of deadlines, faults or errors."""
     if devices is not None or faults is not None or on_client_error == "drop":
-        yield DELTA, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
+        yield DELTA_KEY, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
 
 
-@about("strategy.dp_delta", each=True)
-def check_accounting_applies(strategy: Any, participation: Any, client: LocalWork, model: Any) -> Found:
+@register_check("strategy.dp_delta", for_each_strategy=True)
+def check_accountant_assumptions(
+    strategy: Any, participation: Any, client: LocalTrainingConfig, model: Any
+) -> ProblemIterator:
     """Reject settings for which the reported privacy budget (epsilon) would not be a valid bound."""
-    yield from ((DELTA, text) for text in unmet_assumptions(strategy, participation, client, model))
+    yield from ((DELTA_KEY, text) for text in find_unmet_privacy_assumptions(strategy, participation, client, model))
 
 
-def unmet_assumptions(strategy: Any, participation: Any, client: LocalWork, model: Any) -> Iterator[str]:
+def find_unmet_privacy_assumptions(
+    strategy: Any, participation: Any, client: LocalTrainingConfig, model: Any
+) -> Iterator[str]:
     """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
     yield from _check_sampling(strategy, participation)
     if getattr(model, "buffers", None) == "local":
@@ -92,7 +99,7 @@ def unmet_assumptions(strategy: Any, participation: Any, client: LocalWork, mode
         )
 
 
-def _find_client_state_key(client: LocalWork) -> str | None:
+def _find_client_state_key(client: LocalTrainingConfig) -> str | None:
     """Return the key under `client:` that lets clients keep state between rounds, or None."""
     if client.carry_batches:
         return "carry_batches"
@@ -115,5 +122,5 @@ def _check_sampling(strategy: Any, participation: Any) -> Iterator[str]:
             yield "needs normalise: population here; participants divides by the cohort size, which has no noise"
     elif kind is Uniform and by_participants and strategy.weights != "uniform":
         yield "needs weights: uniform here; the sum is divided by the participants' total weight, which has no noise"
-    if participation.modified:
+    if participation.has_modifiers:
         yield "cannot be combined with participation.modulate or participation.select; remove them"
