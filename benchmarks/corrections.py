@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.conformance import QuadraticProblem, simulate
-from fedsim.conformance.play import draw_bernoulli_cohorts
+from fedsim.conformance.simulator import draw_bernoulli_cohorts
 from fedsim.core import Rule
 from fedsim.strategies.corrections import get_catalog
 from fedsim.strategies.fedau import FedAU

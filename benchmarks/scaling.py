@@ -23,7 +23,7 @@ import fedsim
 from fedsim.backends import arrays, records
 from fedsim.backends.grid import NodeGrid
 from fedsim.core import Population, Reply
-from fedsim.engine.round.measure import count_reply_bytes
+from fedsim.engine.round.metrics import count_reply_bytes
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.fedstale import FedStale
 

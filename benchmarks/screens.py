@@ -25,7 +25,7 @@ from playwright.sync_api import Browser, Page, sync_playwright
 
 from fedsim.cli import main as fedsim
 from fedsim.service.app import create_app
-from fedsim.service.listening import Server, open_listening_socket
+from fedsim.service.http_server import Server, open_listening_socket
 from fedsim.store.database import Store
 
 ROOT = Path(__file__).parents[1]

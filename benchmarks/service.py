@@ -24,7 +24,7 @@ import numpy as np
 from fedsim.cli import main as fedsim_command
 from fedsim.metrics import METRICS, RunEnded, RunStarted
 from fedsim.service.app import create_app
-from fedsim.service.listening import Server, open_listening_socket
+from fedsim.service.http_server import Server, open_listening_socket
 from fedsim.store import tags
 from fedsim.store.database import Store
 

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from fedsim.clients import gpu
 from fedsim.clients.evaluation import ChunkResults, EvaluationRunner, Evaluator
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.choice import count_fitting_items
+from fedsim.clients.kernels.selection import count_fitting_items
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric

@@ -19,10 +19,10 @@ import torch
 from torch import Tensor
 
 from fedsim.clients import gpu
-from fedsim.clients.device import ArrayDevice
+from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.clients.kernels.convolution import choose_forward_function
-from fedsim.clients.kernels.feed import as_readonly_tensor, copy_to_tensor
+from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
@@ -31,11 +31,11 @@ from fedsim.core.input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
-from fedsim.models.modules.activations import measure_forward_bytes
+from fedsim.models.modules.activation_memory import measure_forward_bytes
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_layout, build_model, list_trainable_parameters
-from fedsim.models.modules.frozen_memory import share_frozen_parameters
 from fedsim.models.modules.output_check import check_output, describe_model, reject_stateful_loss
+from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.plugins.errors import locate_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.portable import release_freed_memory

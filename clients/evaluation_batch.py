@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.models.modules import generators
-from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.trial import restoring_module_tensors
+from fedsim.models.modules.activation_memory import measure_forward_bytes
+from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 
 DEFAULT_BATCH_SIZE = 512
 MAX_DEFAULT_BATCH_BYTES = 512 << 20

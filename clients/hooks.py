@@ -12,10 +12,10 @@ from typing import cast
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device import Array, get_gpu_tensor
-from fedsim.clients.formats import Rows
+from fedsim.clients.device_arrays import Array, get_gpu_tensor
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
+from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, Task
 from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device import CPU, Array, ArrayDevice
-from fedsim.clients.formats import Ids, MemoryType, Rows, StorageFormat
+from fedsim.clients.device_arrays import CPU, Array, ArrayDevice
+from fedsim.clients.storage_formats import Ids, MemoryType, Rows, StorageFormat
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""

@@ -25,17 +25,17 @@ from fedsim.clients.client_evaluation import (
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import FaultInjector, UpdateDelivery
-from fedsim.clients.device import CPU, ArrayDevice
+from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import ChunkResults, EvaluationJob, Evaluator
-from fedsim.clients.formats import Rows
 from fedsim.clients.hooks import ClientHookRunner
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Lane, LaneResults
+from fedsim.clients.kernels.lane_batching import Lane, LaneResults
 from fedsim.clients.memory import Memory
-from fedsim.clients.paused import PausedParameters
+from fedsim.clients.paused_parameters import PausedParameters
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.sketch import RandomProjection
+from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import LAST_SENT_ROUND, UplinkCompressor, UplinkSettings
 from fedsim.core import ClientHooks, Failure, Reply, Task

@@ -11,7 +11,7 @@ from copy import copy
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device import ArrayDevice
+from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import derive_key, draw_bits
 

@@ -16,25 +16,30 @@ from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
 from fedsim.clients.custom.kernel import CustomKernel, CustomWorkFactory, CustomWorkInputs
 from fedsim.clients.custom.model import VectorizedModule
-from fedsim.clients.device import as_array
+from fedsim.clients.device_arrays import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.choice import KernelChoice, choose_convolution_kernel, choose_kernel, count_fitting_items
 from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
-from fedsim.clients.kernels.feed import ExampleSource, copy_to_tensor, create_example_source, has_random_examples
+from fedsim.clients.kernels.data_loading import (
+    ExampleSource,
+    copy_to_tensor,
+    create_example_source,
+    has_random_examples,
+)
 from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.clients.kernels.lane_batching import LaneSplitter
 from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
 from fedsim.clients.kernels.quadratic import QuadraticKernel
-from fedsim.clients.kernels.reference import KernelCheck
+from fedsim.clients.kernels.reference_check import KernelCheck
+from fedsim.clients.kernels.selection import KernelChoice, choose_convolution_kernel, choose_kernel, count_fitting_items
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stack import MlpStepper
-from fedsim.clients.kernels.stream import LaneSplitter
+from fedsim.clients.kernels.stacked_mlp import MlpStepper
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.numerics import set_reproducible_numerics
 from fedsim.core import CapacityError, ClientData, Layout, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.input_fields import find_input_fields
-from fedsim.core.local_work import TUNED_KERNELS
+from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.segments import ParameterRoles
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
@@ -45,12 +50,12 @@ from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import build_layout, build_model, flatten_module
-from fedsim.models.modules.checkpointing import enable_checkpointing
 from fedsim.models.modules.fisher import compute_fisher_information
 from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
-from fedsim.models.modules.frozen import compute_frozen_sha256
-from fedsim.models.modules.frozen_memory import share_frozen_parameters
-from fedsim.models.modules.sharing import move_module
+from fedsim.models.modules.frozen_weight_hash import compute_frozen_sha256
+from fedsim.models.modules.gradient_checkpointing import enable_checkpointing
+from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
+from fedsim.models.modules.tied_weights import move_module
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss

@@ -30,12 +30,12 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.formats import Ids, Rows
 from fedsim.clients.memory import Memory
+from fedsim.clients.storage_formats import Ids, Rows
 from fedsim.core import rng
 from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.sums import DELTA
-from fedsim.strategies.rates import Rates, compute_rate_ratio
+from fedsim.strategies.lr_rescaling import Rates, compute_rate_ratio
 
 ERROR_MEMORY_PREFIX = "uplink."
 """The name prefix of the store that holds each client's compression error for error feedback."""

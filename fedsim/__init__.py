@@ -13,14 +13,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedsim.compat import install_aliases
+from fedsim.environment_variables import set_import_time_variables
 from fedsim.supported import unsupported_reason
-from fedsim.variables import set_import_time_variables
 
 if TYPE_CHECKING:
     from fedsim.analysis.frames import load
     from fedsim.api import compare, phase, resume, run, sweep
-    from fedsim.core.client_work import LocalTrainingResult
     from fedsim.core.contracts import LinearSum, Rule
+    from fedsim.core.training_method import LocalTrainingResult
     from fedsim.engine.run.run import Run
 
     __version__: str
@@ -30,7 +30,7 @@ install_aliases()
 
 _WHERE = {
     "LinearSum": "fedsim.core.contracts",
-    "LocalTrainingResult": "fedsim.core.client_work",
+    "LocalTrainingResult": "fedsim.core.training_method",
     "Rule": "fedsim.core.contracts",
     "Run": "fedsim.engine.run.run",
     "compare": "fedsim.api",
@@ -39,7 +39,7 @@ _WHERE = {
     "resume": "fedsim.api",
     "run": "fedsim.api",
     "sweep": "fedsim.api",
-    "Work": "fedsim.core.client_work",  # The name of `LocalTrainingResult` in release 0.2.
+    "Work": "fedsim.core.training_method",  # The name of `LocalTrainingResult` in release 0.2.
 }
 
 __all__ = [

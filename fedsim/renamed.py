@@ -8,7 +8,6 @@ Each module maps old names to current names. A key has one of these forms, in wh
 """
 
 RENAMED = {
-    "fedsim.analysis.attendance": {"attendance": "read_participants", "blocks": "compute_participation_grid"},
     "fedsim.analysis.bands": {
         "Band": "ConfidenceBand",
         "aligned": "align_series",
@@ -79,6 +78,7 @@ RENAMED = {
         "best": "find_significant_winner",
         "rounded": "format_mean_and_half_width",
     },
+    "fedsim.analysis.participation": {"attendance": "read_participants", "blocks": "compute_participation_grid"},
     "fedsim.analysis.phase.cells": {
         "Axis": "PhaseAxis",
         "Errors": "UpdateErrors",
@@ -100,7 +100,7 @@ RENAMED = {
         "memberships": "read_cluster_assignments",
         "clusters": "draw_clusters",
     },
-    "fedsim.analysis.pictures.presence": {"presence": "draw_participation_heat_maps"},
+    "fedsim.analysis.pictures.heat_maps": {"presence": "draw_participation_heat_maps"},
     "fedsim.analysis.report": {
         "report": "build_report",
         "Report.values": "compute_final_values",
@@ -114,7 +114,7 @@ RENAMED = {
         "Report.measured": "reported_metrics",
     },
     "fedsim.analysis.tables": {"number": "format_number"},
-    "fedsim.analysis.tuned": {
+    "fedsim.analysis.tuning": {
         "Tried": "TuningResult",
         "Tuning.edges": "find_keys_at_grid_edge",
         "Tuning.mark": "describe_point",
@@ -138,10 +138,11 @@ RENAMED = {
         "AppParticipation.sent": "count_training_batch",
         "AppParticipation.brought": "record_reply",
     },
-    "fedsim.backends.flower.app_work": {
+    "fedsim.backends.flower.app_training": {
         "ClientAppTraining.of": "from_scenario",
         "ClientAppTraining.folder": "locate_folder",
     },
+    "fedsim.backends.flower_strategy_messages": {"Instruction": "TrainInstruction"},
     "fedsim.backends.gpus": {"Placement": "GpuPlacement"},
     "fedsim.backends.grid": {"Sent": "SentWork", "Collected": "CollectedReplies"},
     "fedsim.backends.host": {"Host.memories": "create_memories"},
@@ -175,7 +176,6 @@ RENAMED = {
         "available": "has_shared_memory",
         "SharedMemoryReader.forget": "unmap_segment",
     },
-    "fedsim.backends.stock_messages": {"Instruction": "TrainInstruction"},
     "fedsim.cli.commands": {"Commands": "LazyCommandGroup"},
     "fedsim.cli.study.progress": {"interruptible": "exiting_on_signal"},
     "fedsim.clients.augment": {"Augment": "RoundAugmenter"},
@@ -196,7 +196,6 @@ RENAMED = {
         "by_presence": "average_by_participation_decile",
     },
     "fedsim.clients.custom.generators": {"generators": "get_generator_states", "seeded": "seeded_generators"},
-    "fedsim.clients.custom.guard": {"unchanged": "forbid_shared_state_changes"},
     "fedsim.clients.custom.kernel": {
         "Carried": "CustomWorkInputs",
         "Opens": "CustomWorkFactory",
@@ -212,6 +211,7 @@ RENAMED = {
         "VectorizedModule.parameters": "read_parameters",
         "VectorizedModule.finite": "require_finite",
     },
+    "fedsim.clients.custom.state_guard": {"unchanged": "forbid_shared_state_changes"},
     "fedsim.clients.custom.states": {
         "States": "ClientStateStore",
         "ClientStateStore.settle": "commit_or_roll_back",
@@ -229,7 +229,6 @@ RENAMED = {
         "Evaluator.among": "with_client_weights",
         "Evaluator.by_owner": "evaluate_per_client",
     },
-    "fedsim.clients.formats": {"Format": "StorageFormat", "StorageFormat.rounded": "round_trip"},
     "fedsim.clients.gossip.merge": {
         "Tensors": "TensorSlices",
         "Row": "MergeInputs",
@@ -255,13 +254,7 @@ RENAMED = {
         "LaneResult.__init__(velocity)": "optimizer_state",
         "LaneResult.velocity": "optimizer_state",
     },
-    "fedsim.clients.kernels.choice": {
-        "plan": "choose_kernel",
-        "convolves": "has_convolutions",
-        "fit": "count_fitting_items",
-        "kept_bytes": "measure_saved_activation_bytes",
-    },
-    "fedsim.clients.kernels.feed": {
+    "fedsim.clients.kernels.data_loading": {
         "Buffer": "ReusableMatrix",
         "Gathered": "GatheringSource",
         "Pooled": "DeviceResidentSource",
@@ -276,18 +269,7 @@ RENAMED = {
         "LaneKernel.go": "train_on_batches",
         "LaneKernel.train(velocity)": "optimizer_state",
     },
-    "fedsim.clients.kernels.module_check": {"Found": "ModuleCheckResult", "look": "check_module"},
-    "fedsim.clients.kernels.quadratic": {"QuadraticKernel.train(velocity)": "optimizer_state"},
-    "fedsim.clients.kernels.sequential": {"SequentialKernel.train(velocity)": "optimizer_state"},
-    "fedsim.clients.kernels.stack": {"vector": "detect_simd_width", "left_over": "find_simd_remainder"},
-    "fedsim.clients.kernels.stacked": {
-        "Stacked": "StackedParameters",
-        "clipped": "clip_gradients",
-        "parted": "split_optimizer_state",
-        "completed": "join_optimizer_state",
-        "StackedParameters.first": "select_first_clients",
-    },
-    "fedsim.clients.kernels.stream": {
+    "fedsim.clients.kernels.lane_batching": {
         "Cutter": "LaneSplitter",
         "Streams": "LaneBatcher",
         "Results": "LaneResults",
@@ -302,7 +284,24 @@ RENAMED = {
         "Lane.beside": "adjustments",
         "Lane.full": "is_full",
     },
-    "fedsim.clients.kernels.update": {
+    "fedsim.clients.kernels.module_check": {"Found": "ModuleCheckResult", "look": "check_module"},
+    "fedsim.clients.kernels.quadratic": {"QuadraticKernel.train(velocity)": "optimizer_state"},
+    "fedsim.clients.kernels.selection": {
+        "plan": "choose_kernel",
+        "convolves": "has_convolutions",
+        "fit": "count_fitting_items",
+        "kept_bytes": "measure_saved_activation_bytes",
+    },
+    "fedsim.clients.kernels.sequential": {"SequentialKernel.train(velocity)": "optimizer_state"},
+    "fedsim.clients.kernels.stacked_mlp": {"vector": "detect_simd_width", "left_over": "find_simd_remainder"},
+    "fedsim.clients.kernels.stacked_parameters": {
+        "Stacked": "StackedParameters",
+        "clipped": "clip_gradients",
+        "parted": "split_optimizer_state",
+        "completed": "join_optimizer_state",
+        "StackedParameters.first": "select_first_clients",
+    },
+    "fedsim.clients.kernels.step_settings": {
         "Update": "StepSettings",
         "StepSettings.of": "from_config",
         "StepSettings.begun": "for_round",
@@ -320,6 +319,7 @@ RENAMED = {
     },
     "fedsim.clients.numerics": {"pin": "set_reproducible_numerics"},
     "fedsim.clients.sketch": {"Sketch": "RandomProjection"},
+    "fedsim.clients.storage_formats": {"Format": "StorageFormat", "StorageFormat.rounded": "round_trip"},
     "fedsim.clients.training": {
         "Trainer.initial": "create_initial_model",
         "Trainer.named": "to_state_dict",
@@ -351,12 +351,13 @@ RENAMED = {
         "writes_to_nothing": "check_no_mutation",
         "survives_an_empty_round": "check_empty_round",
     },
-    "fedsim.conformance.play": {
-        "before": "build_hook_inputs",
-        "bernoulli": "draw_bernoulli_cohorts",
-        "one_by_one": "draw_single_client_cohorts",
+    "fedsim.conformance.local_training": {
+        "Done": "TrainingResult",
+        "Bench": "TrainingFixture",
+        "ignores_generators": "check_global_generators_unused",
+        "keeps_what_it_was_given": "check_repeatable_from_state",
     },
-    "fedsim.conformance.processes": {
+    "fedsim.conformance.participation": {
         "repeats": "check_repeatable",
         "ids_are_clients": "check_client_ids",
         "touches_no_generator": "check_global_generators_unused",
@@ -364,6 +365,11 @@ RENAMED = {
         "frequencies_are_the_probabilities": "check_frequencies",
     },
     "fedsim.conformance.rules": {"writes_to_nothing": "check_no_mutation"},
+    "fedsim.conformance.simulator": {
+        "before": "build_hook_inputs",
+        "bernoulli": "draw_bernoulli_cohorts",
+        "one_by_one": "draw_single_client_cohorts",
+    },
     "fedsim.conformance.sums": {
         "five": "build_five_client_problem",
         "adds_up": "check_sums_across_nodes",
@@ -374,15 +380,8 @@ RENAMED = {
         "names_do_not_matter": "check_renumbering",
         "size_does_not_matter": "check_scaling",
     },
-    "fedsim.conformance.work": {
-        "Done": "TrainingResult",
-        "Bench": "TrainingFixture",
-        "ignores_generators": "check_global_generators_unused",
-        "keeps_what_it_was_given": "check_repeatable_from_state",
-    },
     "fedsim.core.codec": {"coordinates": "count_kept_entries", "too_many": "check_k_fits_length"},
     "fedsim.core.coefficients": {"coefficients": "compute_coefficients", "swapped": "replace_array"},
-    "fedsim.core.config.accepted": {"accepted": "accepting_stored_input"},
     "fedsim.core.config.annotations": {"arms": "get_union_members", "inside": "get_item_type"},
     "fedsim.core.config.class_cache": {"forget": "clear_class_caches", "of_class": "cache_per_class"},
     "fedsim.core.config.explicit_keys": {"Written": "TracksExplicitKeys", "TracksExplicitKeys.wrote": "was_set"},
@@ -399,7 +398,8 @@ RENAMED = {
         "types_of": "get_field_types",
         "files_of": "iterate_input_files",
     },
-    "fedsim.core.config.plain": {"in_short": "format_short_value"},
+    "fedsim.core.config.serialization": {"in_short": "format_short_value"},
+    "fedsim.core.config.stored_input": {"accepted": "accepting_stored_input"},
     "fedsim.core.config.tagged": {"Tagged.tag": "get_tag"},
     "fedsim.core.flower_project": {
         "Project": "FlowerProject",
@@ -437,7 +437,7 @@ RENAMED = {
         "by_label": "sort_by_label",
         "top_up": "top_up_small_clients",
     },
-    "fedsim.data.partitions.hub_partitioner": {"config": "build_config_class"},
+    "fedsim.data.partitions.flower_partitioner": {"config": "build_config_class"},
     "fedsim.data.partitions.plugin": {"config": "build_config_class"},
     "fedsim.data.plugin": {
         "config": "build_config_class",
@@ -451,14 +451,14 @@ RENAMED = {
         "layout_problems": "check_image_layout",
         "not_finite": "describe_nonfinite_value",
     },
-    "fedsim.data.reading.contents": {"first_broken": "find_first_nonfinite", "like_bytes": "looks_like_pixels"},
     "fedsim.data.reading.conversion": {"given": "convert_dataset"},
+    "fedsim.data.reading.dataframes": {"Columns": "ColumnNames", "arrays_of": "convert_dataframe"},
     "fedsim.data.reading.files": {"damages": "check_file_integrity", "missing": "check_files_exist"},
-    "fedsim.data.reading.frames": {"Columns": "ColumnNames", "arrays_of": "convert_dataframe"},
-    "fedsim.data.reading.headers": {"Header": "ArrayHeader", "headers": "read_array_headers"},
     "fedsim.data.reading.leaf": {"Users": "LeafUsers"},
-    "fedsim.data.reading.normalise": {"normalised": "normalize_data"},
-    "fedsim.data.reading.roles": {"speeches": "collect_speeches"},
+    "fedsim.data.reading.normalization": {"normalised": "normalize_data"},
+    "fedsim.data.reading.npz_headers": {"Header": "ArrayHeader", "headers": "read_array_headers"},
+    "fedsim.data.reading.npz_values": {"first_broken": "find_first_nonfinite", "like_bytes": "looks_like_pixels"},
+    "fedsim.data.reading.shakespeare_roles": {"speeches": "collect_speeches"},
     "fedsim.data.reading.table_columns": {"listed": "format_names"},
     "fedsim.data.reading.targets": {
         "Meant": "TrainingTargets",
@@ -466,8 +466,8 @@ RENAMED = {
         "must_be_chances": "require_binary_targets",
         "no_target": "describe_invalid_target",
     },
-    "fedsim.data.reading.validation": {"validated": "use_validation_set"},
-    "fedsim.data.reading.windows": {"Overlapping": "OverlappingWindows", "numbered": "encode_characters"},
+    "fedsim.data.reading.token_windows": {"Overlapping": "OverlappingWindows", "numbered": "encode_characters"},
+    "fedsim.data.reading.validation_set": {"validated": "use_validation_set"},
     "fedsim.data.sources.keel": {"table": "create_table_source"},
     "fedsim.data.summary": {
         "summarise": "summarize_labels",
@@ -475,12 +475,12 @@ RENAMED = {
         "DataSummary.overall": "overall_label_shares",
     },
     "fedsim.data.synthetic": {"materialise": "materialize"},
-    "fedsim.engine.checkpoint.local": {
+    "fedsim.engine.checkpoint.location": {"checkpoints_of": "locate_checkpoints"},
+    "fedsim.engine.checkpoint.storage": {
         "Saved": "VerifiedCheckpoint",
         "newest": "find_newest_checkpoint",
         "VerifiedCheckpoint.state": "load_state",
     },
-    "fedsim.engine.checkpoint.place": {"checkpoints_of": "locate_checkpoints"},
     "fedsim.engine.experiment.components": {"world_of": "build_environment_info"},
     "fedsim.engine.experiment.smoothness": {"scales": "compute_compression_scales"},
     "fedsim.engine.experiment.uplink": {
@@ -494,7 +494,14 @@ RENAMED = {
         "EarlyStopping.reason": "find_stop_reason",
         "EarlyStopping.gives_up": "stops_without_progress",
     },
-    "fedsim.engine.round.measure": {
+    "fedsim.engine.round.loop": {
+        "Progress": "LoopProgress",
+        "Outcome": "StepOutcome",
+        "Rounds": "RoundLoop",
+        "RoundLoop.results": "collect_results",
+        "RoundLoop.timed": "call_timed",
+    },
+    "fedsim.engine.round.metrics": {
         "traffic": "compute_traffic",
         "InverseProbabilityTotals.after": "add_round",
         "InverseProbabilityTotals.vectors": "build_client_vectors",
@@ -502,13 +509,6 @@ RENAMED = {
         "RunTotals.ages": "compute_memory_ages",
         "RunTotals.vectors": "build_client_vectors",
         "reply_bytes": "count_reply_bytes",
-    },
-    "fedsim.engine.round.rounds": {
-        "Progress": "LoopProgress",
-        "Outcome": "StepOutcome",
-        "Rounds": "RoundLoop",
-        "RoundLoop.results": "collect_results",
-        "RoundLoop.timed": "call_timed",
     },
     "fedsim.engine.round.server_loop": {"Loop": "ServerLoop"},
     "fedsim.engine.run.auto_engine": {"choose": "choose_engine", "training_s": "estimate_training_seconds"},
@@ -571,9 +571,10 @@ RENAMED = {
     },
     "fedsim.metrics.sinks.spooled": {"Spooled": "SpoolingSink"},
     "fedsim.metrics.spool": {"Spool.intended": "read_target_address", "Spool.waiting": "has_undelivered_events"},
-    "fedsim.models.images": {"image_shape": "require_image_shape"},
+    "fedsim.models.image_shape": {"image_shape": "require_image_shape"},
+    "fedsim.models.initialization": {"drawn": "draw_initial_parameters"},
     "fedsim.models.mlp": {"layered": "build_mlp"},
-    "fedsim.models.modules.attributes": {"Beside": "AttributeSnapshot"},
+    "fedsim.models.modules.attribute_snapshot": {"Beside": "AttributeSnapshot"},
     "fedsim.models.modules.buffers": {
         "Held": "ModuleBuffers",
         "running": "find_running_norm_layers",
@@ -603,11 +604,10 @@ RENAMED = {
         "refuse_counting": "reject_stateful_loss",
     },
     "fedsim.models.modules.pooling": {"halve": "pool_and_relu"},
-    "fedsim.models.modules.trial": {"same": "are_tensors_equal"},
+    "fedsim.models.modules.tensor_snapshot": {"same": "are_tensors_equal"},
     "fedsim.models.plugin": {"config": "build_config_class"},
     "fedsim.models.sequences": {"Sequence": "SequenceModel"},
-    "fedsim.models.starting": {"drawn": "draw_initial_parameters"},
-    "fedsim.optimizers.pacing": {
+    "fedsim.optimizers.adaptive_lr": {
         "Pacing": "AdaptiveLrScheduler",
         "stretch": "scale_steps",
         "AdaptiveLrScheduler.follow": "compute_factors",
@@ -630,11 +630,6 @@ RENAMED = {
         "probability_problems": "check_probabilities",
         "probability_problems_in": "check_probabilities_for_clients",
     },
-    "fedsim.participation.environment": {
-        "ParticipationSimulator.attend": "compute_attendance",
-        "ParticipationSimulator.present": "get_participants",
-        "packed_row": "pack_cohort_bits",
-    },
     "fedsim.participation.fedscale": {"windows": "read_availability_windows", "speeds": "read_speeds"},
     "fedsim.participation.fit": {
         "Fitted": "FittedProcess",
@@ -645,6 +640,14 @@ RENAMED = {
         "recorded": "read_trace_availability",
         "fitted": "fit_process",
     },
+    "fedsim.participation.periodicity": {
+        "period": "get_period",
+        "common": "compute_common_period",
+        "expected": "get_round_probabilities",
+        "apart": "are_periods_independent",
+        "mean": "compute_mean_probabilities",
+        "certain": "cohort_to_probabilities",
+    },
     "fedsim.participation.plugin": {"config": "build_config_class"},
     "fedsim.participation.processes.bernoulli": {"BernoulliProcess.chances": "thresholds"},
     "fedsim.participation.processes.trace": {"merged": "merge_windows", "TraceProcess.times": "compute_round_times"},
@@ -653,18 +656,10 @@ RENAMED = {
         "WalkTransitions.row": "compute_move_probabilities",
         "WalkProcess.state": "get_state",
     },
-    "fedsim.participation.redraw": {
+    "fedsim.participation.resampling": {
         "redraws": "make_cohort_sampler",
         "settled": "fix_one_time_draws",
         "independent": "get_independent_probabilities",
-    },
-    "fedsim.participation.rhythm": {
-        "period": "get_period",
-        "common": "compute_common_period",
-        "expected": "get_round_probabilities",
-        "apart": "are_periods_independent",
-        "mean": "compute_mean_probabilities",
-        "certain": "cohort_to_probabilities",
     },
     "fedsim.participation.schedules.file": {"SavedSchedule.row": "get_round_bits"},
     "fedsim.participation.schedules.report": {"facts": "summarize_as_numbers", "rows": "build_table_rows"},
@@ -672,12 +667,16 @@ RENAMED = {
         "summarise": "summarize_process",
         "correlations": "compute_label_correlations",
     },
+    "fedsim.participation.simulator": {
+        "ParticipationSimulator.attend": "compute_attendance",
+        "ParticipationSimulator.present": "get_participants",
+        "packed_row": "pack_cohort_bits",
+    },
     "fedsim.participation.speeds": {"speed_problems": "check_speeds"},
     "fedsim.participation.table": {
         "NumericTable.refuse": "raise_problems",
         "NumericTable.problems_where": "build_row_problems",
     },
-    "fedsim.plugins.client_work": {"config": "build_config_class"},
     "fedsim.plugins.content_hash": {"digest_of": "hash_examples"},
     "fedsim.plugins.dataset_cache": {"remember": "cache_items", "forget": "drop_cached_items"},
     "fedsim.plugins.errors": {"failed": "wrap_user_error", "guarded": "wrap_user_method"},
@@ -723,15 +722,10 @@ RENAMED = {
     },
     "fedsim.plugins.stale_modules": {"edited": "find_edited_files"},
     "fedsim.plugins.suggestions": {"closest": "find_closest_name"},
+    "fedsim.plugins.training_method": {"config": "build_config_class"},
     "fedsim.privacy.accountant": {"epsilon": "compute_epsilon"},
     "fedsim.privacy.clipping": {"shorten": "clip_update_norms"},
     "fedsim.privacy.noise": {"GaussianSumNoise.added": "add_noise"},
-    "fedsim.scenario.check": {
-        "Findings": "ValidationContext",
-        "adapter": "build_validator",
-        "message": "format_validation_error",
-        "ValidationContext.written": "to_original_key_path",
-    },
     "fedsim.scenario.checks.consistency": {"cross_problems": "check_across_sections"},
     "fedsim.scenario.checks.searches": {"Range": "SearchRange", "Search": "SearchOptions", "Searched": "ParsedSearch"},
     "fedsim.scenario.checks.triggers": {"Topic": "CheckTrigger", "checks": "list_checks", "defaults": "get_defaults"},
@@ -786,6 +780,12 @@ RENAMED = {
         "first_line": "get_summary_line",
         "field_texts": "read_field_docstrings",
     },
+    "fedsim.scenario.validation": {
+        "Findings": "ValidationContext",
+        "adapter": "build_validator",
+        "message": "format_validation_error",
+        "ValidationContext.written": "to_original_key_path",
+    },
     "fedsim.server.clusters": {"Held": "ClusterState", "ClusterStrategy.adapter": "create_cluster_strategy"},
     "fedsim.server.privacy": {"noise": "build_server_noise"},
     "fedsim.server.probe": {
@@ -802,14 +802,7 @@ RENAMED = {
         "closed_form": "compute_exact_moments",
     },
     "fedsim.server.strategy": {"RuleStrategy.rescaling": "compute_lr_rescaling"},
-    "fedsim.service.api": {"routes": "build_routes", "ServiceState.watch": "reserve_stream_slot"},
-    "fedsim.service.assets": {
-        "Words": "DisplayNamesModule",
-        "Asset.answer": "build_response",
-        "Asset.packed": "gzipped",
-        "Asset.tag": "etag",
-    },
-    "fedsim.service.guard": {
+    "fedsim.service.access_control": {
         "Limits": "RequestLimits",
         "Access": "AccessRules",
         "Guard": "AccessMiddleware",
@@ -817,14 +810,27 @@ RENAMED = {
         "AccessRules.knows": "is_valid_token",
         "AccessRules.sender": "identify_sender",
     },
-    "fedsim.service.listening": {"listener": "open_listening_socket"},
-    "fedsim.service.live": {"shown": "select_page_metrics", "snapshot": "build_snapshot", "thinned": "downsample"},
-    "fedsim.service.overlay": {"overlaid": "build_comparison_data", "numbers": "to_json_list"},
+    "fedsim.service.api": {"routes": "build_routes", "ServiceState.watch": "reserve_stream_slot"},
+    "fedsim.service.assets": {
+        "Words": "DisplayNamesModule",
+        "Asset.answer": "build_response",
+        "Asset.packed": "gzipped",
+        "Asset.tag": "etag",
+    },
+    "fedsim.service.connection_limits": {"Protocol": "TimeoutProtocol"},
+    "fedsim.service.downsampling": {"kept": "select_point_indices"},
+    "fedsim.service.event_streams": {
+        "shown": "select_page_metrics",
+        "snapshot": "build_snapshot",
+        "thinned": "downsample",
+    },
+    "fedsim.service.http_server": {"listener": "open_listening_socket"},
+    "fedsim.service.json_limits": {"Tally": "JsonTokenCounter", "JsonTokenCounter.take": "count_chunk"},
     "fedsim.service.prometheus": {"exposition": "format_prometheus_text"},
-    "fedsim.service.protocol": {"Protocol": "TimeoutProtocol"},
-    "fedsim.service.tally": {"Tally": "JsonTokenCounter", "JsonTokenCounter.take": "count_chunk"},
-    "fedsim.service.thinning": {"kept": "select_point_indices"},
-    "fedsim.store.completeness": {"lacking": "find_missing_rounds", "rounds_of": "read_round_events"},
+    "fedsim.service.run_comparison": {"overlaid": "build_comparison_data", "numbers": "to_json_list"},
+    "fedsim.store.event_writer": {"text": "sanitize_text"},
+    "fedsim.store.missing_rounds": {"lacking": "find_missing_rounds", "rounds_of": "read_round_events"},
+    "fedsim.store.ownership": {"ForeignRunError": "RunOwnershipError", "named": "hash_token", "claim": "claim_runs"},
     "fedsim.store.queries": {
         "listed": "list_runs",
         "detailed": "read_run_details",
@@ -839,14 +845,12 @@ RENAMED = {
         "finite": "finite_or_none",
         "rounds_of": "read_rounds",
     },
-    "fedsim.store.rows": {"text": "sanitize_text"},
     "fedsim.store.schema": {"inserting": "get_insert_statement"},
     "fedsim.store.search": {"Filter": "RunFilter", "Found": "FoundRun", "found": "find_runs"},
-    "fedsim.store.senders": {"ForeignRunError": "RunOwnershipError", "named": "hash_token", "claim": "claim_runs"},
     "fedsim.store.sink": {"Database": "DatabaseSink", "Later": "SpoolOnlySink", "deliver": "deliver_spool"},
     "fedsim.store.tags": {"checked": "check_tag", "forget": "delete_run_rows", "tags_of": "read_tags"},
     "fedsim.strategies.clusters.clustered": {"Tree": "ClusterTree"},
-    "fedsim.strategies.clusters.inside": {"rules": "get_single_model_rules"},
+    "fedsim.strategies.clusters.inner_rules": {"rules": "get_single_model_rules"},
     "fedsim.strategies.corrections.amplified_scaffold": {"Period": "AmplifiedScaffoldState"},
     "fedsim.strategies.corrections.fedadmm": {"Known": "FedAdmmState"},
     "fedsim.strategies.corrections.feddyn": {"Drift": "FedDynState"},
@@ -859,15 +863,14 @@ RENAMED = {
     },
     "fedsim.strategies.fedar": {"Ages": "UpdateAges"},
     "fedsim.strategies.fedstale": {"AutoBetaState.after": "advance"},
-    "fedsim.strategies.flower.shipped": {
+    "fedsim.strategies.flower.builtin": {
         "names": "list_strategy_names",
         "wraps": "is_wrapper",
         "make": "build_strategy",
         "problems": "find_strategy_problems",
     },
     "fedsim.strategies.gossip": {"Exchange": "RoundMessages"},
-    "fedsim.strategies.intervals": {"Intervals": "IntervalEstimatorState", "diagnostics": "build_diagnostics"},
-    "fedsim.strategies.inverse": {
+    "fedsim.strategies.inverse_probability": {
         "Inverse": "InverseProbabilities",
         "begin": "create_inverse_probabilities",
         "InverseProbabilities.factors": "get_factors",
@@ -875,7 +878,12 @@ RENAMED = {
         "InverseProbabilities.after": "update_estimate",
         "uniform_only": "check_uniform_weights",
     },
+    "fedsim.strategies.lr_rescaling": {"ratio": "compute_rate_ratio", "factors": "compute_rescaling_factors"},
     "fedsim.strategies.mimic": {"Updates": "MimicState"},
+    "fedsim.strategies.participation_intervals": {
+        "Intervals": "IntervalEstimatorState",
+        "diagnostics": "build_diagnostics",
+    },
     "fedsim.strategies.peers.asynchronous": {
         "Clocks": "ClientClocks",
         "Mail": "PendingMessages",
@@ -889,7 +897,6 @@ RENAMED = {
         "MixingRows.matrix": "to_dense",
     },
     "fedsim.strategies.plugin": {"config": "build_config_class"},
-    "fedsim.strategies.rates": {"ratio": "compute_rate_ratio", "factors": "compute_rescaling_factors"},
     "fedsim.study.axes": {"axis": "build_axis"},
     "fedsim.study.batch": {
         "Planned": "PlannedRun",
@@ -906,16 +913,16 @@ RENAMED = {
         "in_common_store": "use_shared_store",
         "max_hosts": "estimate_max_hosts",
     },
-    "fedsim.study.checking": {
+    "fedsim.study.cluster.connection": {"connected": "connected_to_cluster", "kept_open": "keeping_session_open"},
+    "fedsim.study.cluster.dispatch": {"shares": "group_runs_into_tasks"},
+    "fedsim.study.cluster.file_transfer": {"packed": "pack_folder"},
+    "fedsim.study.cluster.remote_task": {"Share": "RemoteTask", "Ended": "FinishedRun"},
+    "fedsim.study.conformance": {
         "Row": "CheckOutcome",
         "Checked": "CheckReport",
         "said": "describe_check",
         "partial_named": "bind_check",
     },
-    "fedsim.study.cluster.connection": {"connected": "connected_to_cluster", "kept_open": "keeping_session_open"},
-    "fedsim.study.cluster.dispatch": {"shares": "group_runs_into_tasks"},
-    "fedsim.study.cluster.file_transfer": {"packed": "pack_folder"},
-    "fedsim.study.cluster.share": {"Share": "RemoteTask", "Ended": "FinishedRun"},
     "fedsim.study.forking": {"processes": "count_worker_processes", "ahead": "prestart_fork_server"},
     "fedsim.study.lanes": {"Grouping": "RunGrouping", "grouping": "group_runs_for_batching"},
     "fedsim.study.phase": {"everybody": "build_full_participation_scenario"},
@@ -929,13 +936,13 @@ RENAMED = {
         "RunEstimate.needed": "get_required_bytes",
         "expected_cohorts": "estimate_cohort_sizes",
     },
-    "fedsim.study.profiling.flame": {"bars": "build_timeline_bars"},
     "fedsim.study.profiling.profile": {
         "profile": "profile_run",
         "Profile.mean": "compute_mean_seconds",
         "Profiler.profile": "build_profile",
         "Profile.typical": "median_round",
     },
+    "fedsim.study.profiling.timeline": {"bars": "build_timeline_bars"},
     "fedsim.study.reproduce": {"shelf": "list_builtin_cards"},
     "fedsim.study.search.trials": {"trials": "generate_trials"},
     "fedsim.study.search.tuning": {"Cell": "TuningPoint", "Grid": "TuningGrid", "grid": "build_tuning_grid"},
@@ -977,7 +984,7 @@ RENAMED = {
     "fedsim.system.terminal": {"visible": "escape_control_characters"},
     "fedsim.system.versions": {"versions": "read_versions"},
     "fedsim.tabular.header": {"Header": "TableHeader"},
-    "fedsim.task.losses.numbers": {"Entrywise": "ElementwiseLoss"},
+    "fedsim.task.losses.elementwise": {"Entrywise": "ElementwiseLoss"},
     "fedsim.task.metric": {"scores": "are_class_scores", "labelled": "predict_labels", "floats": "to_float_arrays"},
     "fedsim.task.metrics": {
         "spelled": "expand_metric_name",

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any
 
 from fedsim.compat import import_old_package
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.strategies import clusters, shorthands
 
 if __name__ == "strategies":  # Imported from a checkout by its name in release 0.1.

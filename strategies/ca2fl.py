@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Cohort, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import check_uniform_weights
+from fedsim.strategies.inverse_probability import check_uniform_weights
 
 
 @dataclass(frozen=True)

@@ -27,9 +27,9 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies import intervals
-from fedsim.strategies.intervals import IntervalEstimatorState
-from fedsim.strategies.inverse import check_uniform_weights
+from fedsim.strategies import participation_intervals
+from fedsim.strategies.inverse_probability import check_uniform_weights
+from fedsim.strategies.participation_intervals import IntervalEstimatorState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +56,7 @@ class FedAU(Rule[IntervalEstimatorState]):
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
         """Start with an aggregation weight of 1 for every client."""
-        return intervals.create_estimator(population.num_clients)
+        return participation_intervals.create_estimator(population.num_clients)
 
     def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of the updates, each weighted by its client's mean participation interval divided by N."""
@@ -66,9 +66,9 @@ class FedAU(Rule[IntervalEstimatorState]):
         self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
     ) -> tuple[IntervalEstimatorState, Vector | None]:
         """Return the weighted sum as the model update, and update each client's mean participation interval."""
-        after = intervals.update_estimator(state, cohort.clients, self.cutoff)
+        after = participation_intervals.update_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
         """Report each client's aggregation weight, and which absences reached the `cutoff` in this round."""
-        return intervals.build_diagnostics(state, cohort, self.cutoff)
+        return participation_intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -22,10 +22,10 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import InverseProbabilities, Probabilities, create_inverse_probabilities
+from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, create_inverse_probabilities
 
 
 @accept_aliases

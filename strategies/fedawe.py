@@ -32,7 +32,7 @@ from annotated_types import Gt
 
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Sums, Vector
-from fedsim.strategies.own_models import OFFSET, ClientModelRule, ClientModelState
+from fedsim.strategies.client_models import OFFSET, ClientModelRule, ClientModelState
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.contracts import Cohort, Dot, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
-from fedsim.strategies.inverse import check_uniform_weights
+from fedsim.strategies.inverse_probability import check_uniform_weights
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,7 +36,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.core.local_work import LocalTrainingConfig
+from fedsim.core.local_training import LocalTrainingConfig
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.core.contracts import Cohort, LinearSum, Sums, Vector
-from fedsim.strategies.own_models import OFFSET, ClientModelRule, ClientModelState
+from fedsim.strategies.client_models import OFFSET, ClientModelRule, ClientModelState
 
 
 @dataclass(frozen=True, kw_only=True)

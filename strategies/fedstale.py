@@ -55,7 +55,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import (
     ClientDots,
     Cohort,
@@ -70,8 +70,8 @@ from fedsim.core.contracts import (
     Sums,
     Vector,
 )
-from fedsim.strategies import inverse
-from fedsim.strategies.inverse import InverseProbabilities, Probabilities
+from fedsim.strategies import inverse_probability
+from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities
 
 INITIAL_BETA, AVERAGING_RATE = 0.5, 0.2
 """The initial value of `beta: auto`, and the weight of the newest round in its moving averages."""
@@ -167,7 +167,7 @@ class FedStale(Rule[FedStaleState]):
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         """Return FedStale's initial state, in which the mean of the stored updates is zero."""
-        inverse_probabilities = inverse.create_inverse_probabilities(self.probabilities, population)
+        inverse_probabilities = inverse_probability.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
             return FedStaleState(
                 np.zeros(0), inverse_probabilities, betas=np.full(population.num_clients, self._clip_beta(INITIAL_BETA))

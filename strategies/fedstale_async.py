@@ -35,7 +35,7 @@ from annotated_types import Ge
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import Probability
+from fedsim.strategies.inverse_probability import Probability
 from fedsim.strategies.staleness import AnyStalenessWeight, StalenessWeight
 from fedsim.strategies.staleness.constant import Constant
 from fedsim.strategies.staleness.hinge import Hinge

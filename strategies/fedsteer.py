@@ -35,8 +35,8 @@ from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies import inverse
-from fedsim.strategies.inverse import InverseProbabilities, Probabilities
+from fedsim.strategies import inverse_probability
+from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities
 
 TINY = 1e-8
 """Added to a norm before dividing by it."""
@@ -121,7 +121,7 @@ class FedSteer(Rule[FedSteerState]):
         ):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
         inverse_probabilities, basis = (
-            inverse.create_inverse_probabilities(self.probabilities, population),
+            inverse_probability.create_inverse_probabilities(self.probabilities, population),
             np.zeros((len(core), size)),
         )
         return FedSteerState(

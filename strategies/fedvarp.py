@@ -33,7 +33,7 @@ import numpy as np
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, FedStaleState
-from fedsim.strategies.inverse import InverseProbabilities, Probabilities, check_uniform_weights
+from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, check_uniform_weights
 
 
 @accept_aliases

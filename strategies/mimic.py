@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import check_uniform_weights
+from fedsim.strategies.inverse_probability import check_uniform_weights
 
 
 @dataclass(frozen=True)

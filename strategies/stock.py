@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from fedsim.core import Strategy
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 
 Option = bool | int | float | str
 
@@ -80,9 +80,9 @@ class StockFlowerStrategy(Strategy):
         if not re.fullmatch(r"[A-Z]\w*", self.flower):
             yield "flower", f"must be the name of a class in flwr.serverapp.strategy, got '{self.flower}'"
         else:
-            from fedsim.strategies.flower import shipped  # import Flower only if a scenario needs it
+            from fedsim.strategies.flower import builtin  # import Flower only if a scenario needs it
 
-            yield from shipped.find_strategy_problems(self)
+            yield from builtin.find_strategy_problems(self)
         if self.weights != "uniform":
             yield (
                 "weights",

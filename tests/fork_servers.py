@@ -8,7 +8,7 @@ from multiprocessing.connection import Connection
 from pkgutil import resolve_name
 
 from fedsim.backends.processes.fork_server import HOST_MAIN_FUNCTION, ForkServer
-from fedsim.variables import SINGLE_THREAD_VARIABLES
+from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
 
 
 class SharedForkServer(ForkServer):

@@ -10,14 +10,14 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.feed import copy_to_tensor
+from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import generators
-from fedsim.models.modules.attributes import AttributeSnapshot
+from fedsim.models.modules.attribute_snapshot import AttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.frozen_memory import have_equal_bytes
+from fedsim.models.modules.shared_frozen_weights import have_equal_bytes
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 

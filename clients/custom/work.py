@@ -16,23 +16,23 @@ from fedsim.clients import gpu
 from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.custom.generators import seeded_generators
-from fedsim.clients.custom.guard import forbid_shared_state_changes
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
 from fedsim.clients.custom.model import VectorizedModule
+from fedsim.clients.custom.state_guard import forbid_shared_state_changes
 from fedsim.clients.custom.states import UnserializableStateError, deserialize_state, serialize_state
-from fedsim.clients.kernels import feed
-from fedsim.clients.kernels.feed import ExampleSource, copy_to_tensor, create_example_source
+from fedsim.clients.kernels import data_loading
+from fedsim.clients.kernels.data_loading import ExampleSource, copy_to_tensor, create_example_source
 from fedsim.compression import Codec
 from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError, rng
-from fedsim.core.client_work import CLIENT_ARGUMENT, SHARED_ARGUMENT, LocalTrainingResult, TrainingMethod
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
+from fedsim.core.training_method import CLIENT_ARGUMENT, SHARED_ARGUMENT, LocalTrainingResult, TrainingMethod
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.client_work import find_optional_arguments
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators
 from fedsim.plugins.reference import locate_definition
+from fedsim.plugins.training_method import find_optional_arguments
 
 RANDOM_KEY_TAG = 3
 """A constant in the seed of custom training code, so that its random numbers differ from those of a Flower app."""
@@ -116,7 +116,7 @@ class ClientBatches:
         return int(self._batches.steps[0])
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
-        return feed.iterate_client_batches(self._source, self._ids, self._batches, 0, self._augment)
+        return data_loading.iterate_client_batches(self._source, self._ids, self._batches, 0, self._augment)
 
 
 class _QuadraticSource:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.stacked import make_writable
+from fedsim.clients.kernels.stacked_parameters import make_writable
 from fedsim.task import Loss
 
 Gradients = Sequence[Tensor | None]

@@ -36,11 +36,11 @@ from fedsim.clients.kernels.conv_layers import (
     as_pair,
     is_unsafe_in_channels_last,
 )
-from fedsim.models.modules import calling, generators
+from fedsim.models.modules import generators, input_output_hooks
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.pooling import store_channels_last
+from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 from fedsim.models.modules.tracing import trace
-from fedsim.models.modules.trial import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 
 _TRIAL_SEED = 1
@@ -181,7 +181,7 @@ def _has_hooks(module: nn.Module) -> bool:
     kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
     # The hooks of `calling` leave a tensor as it is.
-    on_layers = any(getattr(hook, "__module__", None) != calling.__name__ for hook in hooks)
+    on_layers = any(getattr(hook, "__module__", None) != input_output_hooks.__name__ for hook in hooks)
     return on_layers or any(weight._backward_hooks for weight in module.parameters())
 
 

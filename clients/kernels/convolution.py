@@ -29,13 +29,13 @@ from fedsim.clients.kernels.conv_layers import (
     is_unsafe_in_channels_last,
     to_channels_last,
 )
-from fedsim.clients.kernels.feed import StepBatch
+from fedsim.clients.kernels.data_loading import StepBatch
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stacked import StackedParameters
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.models.modules import generators
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.trial import restoring_module_tensors
+from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task.losses.cross_entropy import CrossEntropy
 

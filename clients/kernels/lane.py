@@ -14,23 +14,23 @@ from torch import Tensor
 
 from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches, draw_batches
-from fedsim.clients.device import Array, as_array, as_tensor
-from fedsim.clients.kernels import feed
+from fedsim.clients.device_arrays import Array, as_array, as_tensor
+from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.feed import (
+from fedsim.clients.kernels.data_loading import (
     ExampleSource,
     ReusableMatrix,
     as_readonly_tensor,
     copy_to_tensor,
     create_example_source,
 )
-from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
+from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
 from fedsim.clients.kernels.step_hook import HookedStep
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.optimizers.pacing import AdaptiveLrScheduler
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 
 
 class BatchedStepper(Protocol):
@@ -40,7 +40,7 @@ class BatchedStepper(Protocol):
     def name(self) -> str:
         """The name of this implementation of local training, as shown in logs and summaries."""
 
-    def step(self, stacked: StackedParameters, batch: feed.StepBatch, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: data_loading.StepBatch, update: StepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
 
 
@@ -148,11 +148,13 @@ class LaneKernel:
 
     def _iterate_steps(
         self, source: ExampleSource, clients: Ids, batches: Batches, order: Ids | None, round: int
-    ) -> Iterator[feed.StepBatch]:
+    ) -> Iterator[data_loading.StepBatch]:
         augment = RoundAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
         if order is None:
-            return feed.iterate_lane_steps(source, clients, batches, self.device, augment)
-        return feed.iterate_lane_steps(source, clients[order], batches.select_clients(order), self.device, augment)
+            return data_loading.iterate_lane_steps(source, clients, batches, self.device, augment)
+        return data_loading.iterate_lane_steps(
+            source, clients[order], batches.select_clients(order), self.device, augment
+        )
 
     def _load_parameters(
         self,

@@ -21,8 +21,8 @@ from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, find_running_norm_layers
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.calling import has_dynamic_padding
-from fedsim.models.modules.chain import is_plain_mlp
+from fedsim.models.modules.input_output_hooks import has_dynamic_padding
+from fedsim.models.modules.mlp_detection import is_plain_mlp
 from fedsim.models.modules.output_check import (
     check_output,
     describe_model,
@@ -30,8 +30,8 @@ from fedsim.models.modules.output_check import (
     hash_frozen_tensors,
     reject_stateful_loss,
 )
-from fedsim.models.modules.sharing import find_shared_memory
-from fedsim.models.modules.trial import perturb_weights, restoring_module_tensors
+from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
+from fedsim.models.modules.tied_weights import find_shared_memory
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.object_state import find_changed_names
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators

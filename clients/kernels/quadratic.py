@@ -12,13 +12,13 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data import QuadraticData
-from fedsim.optimizers.pacing import AdaptiveLrScheduler
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 
 Matrix = npt.NDArray[np.float64]
 

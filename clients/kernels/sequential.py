@@ -13,21 +13,31 @@ from torch import Tensor, nn
 
 from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches, draw_batches
-from fedsim.clients.device import as_array
-from fedsim.clients.kernels import feed
+from fedsim.clients.device_arrays import as_array
+from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.accumulation import accumulate_gradients, compute_output
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
-from fedsim.clients.kernels.feed import ReusableMatrix, as_readonly_tensor, copy_to_tensor, create_example_source
-from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, make_writable, split_optimizer_state
+from fedsim.clients.kernels.data_loading import (
+    ReusableMatrix,
+    as_readonly_tensor,
+    copy_to_tensor,
+    create_example_source,
+)
+from fedsim.clients.kernels.stacked_parameters import (
+    StackedParameters,
+    join_optimizer_state,
+    make_writable,
+    split_optimizer_state,
+)
 from fedsim.clients.kernels.step_hook import call_step_hook
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.optimizers.pacing import AdaptiveLrScheduler
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 from fedsim.task import Loss
 
 
@@ -189,7 +199,7 @@ class SequentialKernel:
         """Run all local steps of one client, whose weights are already loaded, and return the sum of the losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
         augment = RoundAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
-        examples = feed.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
+        examples = data_loading.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
         for number, (x, y) in enumerate(examples, 1):
             key = derive_step_seed(self._seed, round, int(clients[row]), number) if self._is_custom else 0
             if hook is not None:

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedsim.clients.device import as_array
-from fedsim.clients.kernels.feed import StepBatch, copy_to_tensor
-from fedsim.clients.kernels.stacked import StackedParameters
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.device_arrays import as_array
+from fedsim.clients.kernels.data_loading import StepBatch, copy_to_tensor
+from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 

@@ -9,10 +9,10 @@ from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.feed import StepBatch
-from fedsim.clients.kernels.stacked import StackedParameters, make_writable
-from fedsim.clients.kernels.update import StepSettings
-from fedsim.models.modules.sharing import call_with_parameters
+from fedsim.clients.kernels.data_loading import StepBatch
+from fedsim.clients.kernels.stacked_parameters import StackedParameters, make_writable
+from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.models.modules.tied_weights import call_with_parameters
 from fedsim.task import Loss
 
 

@@ -8,11 +8,11 @@ from typing import Literal
 
 import numpy as np
 
-from fedsim.clients.device import ArrayDevice
-from fedsim.clients.formats import Rows
+from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.personal.phases import TrainingPhase
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS
+from fedsim.clients.storage_formats import Rows
 from fedsim.core.client_hooks import LocalStep, StepHook
 from fedsim.core.segments import ParameterRoles, Role
 

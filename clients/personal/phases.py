@@ -9,9 +9,9 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from fedsim.clients.custom.kernel import CustomWorkInputs
-from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Lane, LaneBatcher, train_joined_lanes
+from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, train_joined_lanes
+from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import StepHook, TrainingAdjustments

@@ -7,8 +7,8 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from fedsim.clients.device import ArrayDevice
-from fedsim.clients.formats import Rows
+from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.storage_formats import Rows
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.personal import PersonalMethod

@@ -14,15 +14,15 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
-from fedsim.clients.device import CPU, ArrayDevice, as_array, as_tensor, get_gpu_tensor
-from fedsim.clients.formats import Rows
+from fedsim.clients.device_arrays import CPU, ArrayDevice, as_array, as_tensor, get_gpu_tensor
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import CompositeKernel, Lane, LaneBatcher, LaneSplitter, can_join_lanes
+from fedsim.clients.kernels.lane_batching import CompositeKernel, Lane, LaneBatcher, LaneSplitter, can_join_lanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
 from fedsim.clients.personal.phases import PhaseTrainers, TrainingPhase, list_lane_slices
 from fedsim.clients.personal.selection import assign_tensor_roles
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS, PersonalStateLayout
+from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer, check_update_clipping
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments

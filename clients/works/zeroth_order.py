@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_work import LocalTrainingResult, TrainingMethod
+from fedsim.core.training_method import LocalTrainingResult, TrainingMethod
 
 Vector = npt.NDArray[np.float32]
 

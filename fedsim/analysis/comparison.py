@@ -52,8 +52,8 @@ from fedsim.analysis.tables import (
     format_with_interval,
     make_scrollable,
 )
-from fedsim.analysis.tuned import Tuning
-from fedsim.core.config.plain import serialize_config_value
+from fedsim.analysis.tuning import Tuning
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.metric import MetricDirection
 from fedsim.metrics.registry import (
     describe_direction,

@@ -8,7 +8,7 @@ from fedsim.analysis import paper_figure, paper_table
 from fedsim.analysis.comparison import Comparison, build_problem_runs_table, build_tables
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import PageSection, page
-from fedsim.analysis.tuned import TUNING_FILE as TUNING
+from fedsim.analysis.tuning import TUNING_FILE as TUNING
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write

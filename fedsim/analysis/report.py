@@ -18,7 +18,6 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.attendance import compute_participation_grid
 from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import BUDGET_METRICS, BudgetCurves, add_budget_panels, build_budget_curves
 from fedsim.analysis.figures import ForestPlot, Panel, render_panels_png
@@ -33,6 +32,7 @@ from fedsim.analysis.grouping import (
 )
 from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.participation import compute_participation_grid
 from fedsim.analysis.per_client import (
     build_client_panels,
     get_global_model_metric,
@@ -42,7 +42,7 @@ from fedsim.analysis.per_client import (
 )
 from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
 from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
-from fedsim.analysis.pictures.presence import draw_participation_heat_maps
+from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import TextTable, format_number, format_with_interval
 from fedsim.core import ScenarioError

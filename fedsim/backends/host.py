@@ -21,16 +21,16 @@ from fedsim.clients.client_evaluation import LAST_SEEN
 from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.delivery import FaultInjector, UpdateDelivery
-from fedsim.clients.device import CPU, ArrayDevice
+from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.formats import MemoryType
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import LaneBatcher
+from fedsim.clients.kernels.lane_batching import LaneBatcher
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, collect_lanes, finish_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
+from fedsim.clients.storage_formats import MemoryType
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkSettings
 from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
@@ -173,11 +173,11 @@ class Host:
 
     def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
         """Train one client for a built-in Flower strategy, and return its model or its failure. Client i is node i."""
-        from fedsim.backends import stock_messages
-        from fedsim.backends.flower.app_work import ClientAppTraining
+        from fedsim.backends import flower_strategy_messages
+        from fedsim.backends.flower.app_training import ClientAppTraining
 
         layout = self.trainer.layout
-        instruction = stock_messages.decode_instruction(content, layout)
+        instruction = flower_strategy_messages.decode_instruction(content, layout)
         states = self.nodes[client].states
         custom_inputs = None if states is None else CustomWorkInputs(states.begin_round(instruction.round))
         trainer, limit = self._get_trainer(instruction.proximal_mu), self.plan.work.timeout_s
@@ -198,7 +198,7 @@ class Host:
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
         if failures:
-            return stock_messages.encode_failure(failures[0])
+            return flower_strategy_messages.encode_failure(failures[0])
         (lane,) = delivered  # One lane with one client; its deltas are (1, d).
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
@@ -212,7 +212,7 @@ class Host:
         examples = (
             lane.examples[0] if isinstance(self.plan.custom_training, ClientAppTraining) else self.num_examples[client]
         )
-        return stock_messages.encode_train_reply(
+        return flower_strategy_messages.encode_train_reply(
             layout, instruction, delta, int(examples), float(lane.losses[0]), buffers
         )
 

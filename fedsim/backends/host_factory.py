@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from fedsim.backends.host import Host, HostSettings
 from fedsim.clients import gpu, numerics
-from fedsim.clients.kernels.choice import LANE_BYTES
+from fedsim.clients.kernels.selection import LANE_BYTES
 from fedsim.core import ClientData
 from fedsim.task.plugin import move_to_device
 

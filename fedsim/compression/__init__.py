@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from fedsim.compression.plugin import EXTENSION_POINT
 from fedsim.core.codec import Codec
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 
 

@@ -8,7 +8,7 @@ observed. You can call the checks from your own tests.
 True
 """
 
-from fedsim.conformance import processes, work
+from fedsim.conformance import local_training, participation
 from fedsim.conformance.codecs import CODEC_CHECKS
 from fedsim.conformance.corrections import (
     check_claimed_convergence,
@@ -19,7 +19,6 @@ from fedsim.conformance.corrections import (
     check_state_while_absent,
     check_zero_strength,
 )
-from fedsim.conformance.play import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
 from fedsim.conformance.rules import (
     check_empty_rounds,
     check_fixed_state_keys,
@@ -27,6 +26,7 @@ from fedsim.conformance.rules import (
     check_repeatable,
     check_resumable,
 )
+from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
 from fedsim.conformance.sums import (
     check_coefficients_independent,
     check_sums_across_nodes,
@@ -63,21 +63,21 @@ CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
 )
 """The checks for a drift correction, limited to the properties that it claims."""
 PARTICIPATION_CHECKS = (
-    processes.check_repeatable,
-    processes.check_round_order,
-    processes.check_client_ids,
-    processes.check_global_generators_unused,
-    processes.check_cohorts_are_copies,
-    processes.check_frequencies,
+    participation.check_repeatable,
+    participation.check_round_order,
+    participation.check_client_ids,
+    participation.check_global_generators_unused,
+    participation.check_cohorts_are_copies,
+    participation.check_frequencies,
 )
 """The checks for a participation process."""
 LOCAL_TRAINING_CHECKS = (
-    work.check_repeatable,
-    work.check_global_generators_unused,
-    work.check_update_shape,
-    work.check_resumable,
-    work.check_repeatable_from_state,
-    work.check_clients_independent,
+    local_training.check_repeatable,
+    local_training.check_global_generators_unused,
+    local_training.check_update_shape,
+    local_training.check_resumable,
+    local_training.check_repeatable_from_state,
+    local_training.check_clients_independent,
 )
 """The checks for custom local training (`client.work`)."""
 

@@ -7,7 +7,7 @@ from math import sqrt
 
 import numpy as np
 
-from fedsim.conformance.play import Verdict, named_check, not_applicable
+from fedsim.conformance.simulator import Verdict, named_check, not_applicable
 from fedsim.core import rng
 from fedsim.core.codec import Codec, Row
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import (
+from fedsim.conformance.simulator import (
     QuadraticProblem,
     SimulationState,
     Verdict,

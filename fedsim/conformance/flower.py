@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.conformance.play import Verdict, named_check
+from fedsim.conformance.simulator import Verdict, named_check
 from fedsim.core.sums import Vector
 from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.conformance.play import (
+from fedsim.conformance.simulator import (
     QuadraticProblem,
     SimulationState,
     Verdict,

@@ -8,7 +8,14 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import QuadraticProblem, SimulationState, Verdict, named_check, not_applicable, simulate
+from fedsim.conformance.simulator import (
+    QuadraticProblem,
+    SimulationState,
+    Verdict,
+    named_check,
+    not_applicable,
+    simulate,
+)
 from fedsim.core import Cohort, Rule
 from fedsim.core.coefficients import compute_coefficients, replace_array
 from fedsim.core.contracts import Ids

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import QuadraticProblem, Verdict, named_check, not_applicable, simulate
+from fedsim.conformance.simulator import QuadraticProblem, Verdict, named_check, not_applicable, simulate
 from fedsim.conformance.sums import COHORTS, build_five_client_problem
 from fedsim.core import Rule
 from fedsim.core.sums import Vector

@@ -38,7 +38,7 @@ from fedsim.core.errors import (
     ScenarioError,
 )
 from fedsim.core.layout import Buffers, Layout
-from fedsim.core.local_work import LocalTrainingConfig
+from fedsim.core.local_training import LocalTrainingConfig
 from fedsim.core.messages import Failure, Reply, Task
 from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
 

@@ -7,7 +7,7 @@ store or send.
 
 Arrays have shape (C, d), where d is the number of parameters. Row c belongs to client c of the lane and must not depend
 on any other row. The stored vectors stay on the workers. Custom hooks always receive NumPy arrays. On a GPU, built-in
-hooks receive device arrays with the same interface (`fedsim.clients.device`).
+hooks receive device arrays with the same interface (`fedsim.clients.device_arrays`).
 """
 
 from __future__ import annotations

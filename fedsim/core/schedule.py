@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from fedsim.core.config.catalogue import create_lazy_catalog
+from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 
 

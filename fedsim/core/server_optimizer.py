@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.catalogue import create_lazy_catalog
+from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.layout import Layout
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.data import fetched, images
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.quadratic import QuadraticData

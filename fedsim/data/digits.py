@@ -15,11 +15,11 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
 
 _NUM_IMAGES = 1797
 

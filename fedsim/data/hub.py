@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPathMarker, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import attach_reader
 from fedsim.data.lazy_datasets import index_datasets
@@ -23,8 +23,8 @@ from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import warn_if_rows_are_large
-from fedsim.data.reading.frames import ColumnNames
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.dataframes import ColumnNames
+from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.plugins.dataset_cache import summing_loaded_sizes
 from fedsim.plugins.errors import InvalidPluginError
 

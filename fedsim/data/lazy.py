@@ -23,7 +23,7 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError, rng
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.normalise import ChannelStatistics, Normalization
+from fedsim.data.reading.normalization import ChannelStatistics, Normalization
 
 Array = npt.NDArray[Any]
 ALIGNMENT = 64

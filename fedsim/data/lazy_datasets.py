@@ -20,7 +20,7 @@ from fedsim.data.reading.conversion import (
     select_feature_columns,
     split_features_and_target,
 )
-from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.plugins.content_hash import as_array, is_huggingface_dataset, is_map_style_dataset
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import ModuleSource

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
@@ -29,9 +29,9 @@ from fedsim.data.reading.arrays import (
     find_scale_problems,
     partition_arrays,
 )
-from fedsim.data.reading.contents import find_first_nonfinite, looks_like_pixels
-from fedsim.data.reading.headers import FILE_READ_ERRORS, read_array_headers
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
+from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
+from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
 from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
 
 

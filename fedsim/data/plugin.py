@@ -17,8 +17,8 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.config.accepted import is_stored_input
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.stored_input import is_stored_input
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import ExampleReader, attach_reader
 from fedsim.data.lazy_datasets import index_datasets
@@ -29,11 +29,11 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import ImageLayout, convert_to_channels_first, partition_arrays
 from fedsim.data.reading.conversion import ARRAY_NAMES, DatasetArrays, convert_dataset
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
-from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels
-from fedsim.data.seeded_rows import SeededClientData
+from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.plugins.content_hash import is_array, is_dataframe, is_dataset
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (

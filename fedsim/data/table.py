@@ -12,18 +12,18 @@ import numpy as np
 from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.accepted import began_in_old_release, is_stored_input
 from fedsim.core.config.inputs import InputFile, InputPath, hash_input, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.data.reading.normalise import Normalization, normalize_data
-from fedsim.data.reading.table_0_2 import read_as_release_0_2
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.legacy_table_reader import read_as_release_0_2
+from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.table_columns import (
     MAX_NUMERIC_CATEGORIES,
     ColumnError,

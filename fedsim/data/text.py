@@ -12,11 +12,11 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import began_in_old_release, is_stored_input
 from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.windows import Ints, WindowSplitter, encode_characters
+from fedsim.data.reading.token_windows import Ints, WindowSplitter, encode_characters
 from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 

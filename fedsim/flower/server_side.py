@@ -32,7 +32,7 @@ from fedsim.core import Buffers, EnvironmentInfo, Failure, Layout, Population, R
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment import compute_objective_weights
-from fedsim.participation.redraw import is_independent_bernoulli
+from fedsim.participation.resampling import is_independent_bernoulli
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx

@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks

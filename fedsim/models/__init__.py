@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.models.config import Model
 
 __all__ = ["Model", "get_catalog"]

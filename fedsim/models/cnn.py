@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge, MinLen
 
 from fedsim.models.config import LayerWidth, NeuralNetwork
-from fedsim.models.images import require_image_shape
+from fedsim.models.image_shape import require_image_shape
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.core import Layout
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Parameters
+from fedsim.models.initialization import InitScheme, WeightsFile, draw_initial_parameters
 from fedsim.models.lora import Lora, find_lora
 from fedsim.models.lora.factors import get_factor_suffix
-from fedsim.models.starting import InitScheme, WeightsFile, draw_initial_parameters
 
 if TYPE_CHECKING:
     from torch import nn

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.models.config import NeuralNetwork
-from fedsim.models.images import require_image_shape
+from fedsim.models.image_shape import require_image_shape
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

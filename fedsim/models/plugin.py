@@ -57,7 +57,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
-        from fedsim.models.modules.sharing import find_shared_memory
+        from fedsim.models.modules.tied_weights import find_shared_memory
 
         if is_instance:
             if groups := find_shared_memory(plugin_ref.target):

@@ -9,8 +9,8 @@ from dataclasses import fields
 from functools import cache
 
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.config.catalogue import discover_config_classes
-from fedsim.optimizers.config import Optimizer
+from fedsim.core.config.catalog import discover_config_classes
+from fedsim.optimizers.base import Optimizer
 
 
 @cache

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from fedsim.optimizers.config import Optimizer
+from fedsim.optimizers.base import Optimizer
 
 if TYPE_CHECKING:
     from torch import Tensor

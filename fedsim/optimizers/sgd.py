@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from fedsim.optimizers.config import Optimizer
+from fedsim.optimizers.base import Optimizer
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -5,8 +5,8 @@ The choice depends only on the seed, so all strategies of a comparison get the s
 
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import get_probability_distributions
-from fedsim.participation.environment import ScheduleHash, compute_running_hash, schedule_hash
 from fedsim.participation.processes import AnyParticipation, catalogue
+from fedsim.participation.simulator import ScheduleHash, compute_running_hash, schedule_hash
 
 __all__ = [
     "AnyParticipation",

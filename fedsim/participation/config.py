@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import derive_key
 from fedsim.participation.distributions import ProbabilityDistribution
 from fedsim.participation.modulations import AnyModulation

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import VirtualClock

@@ -203,7 +203,7 @@ def save_fit_plot(path: Path, title: str, available: AvailabilityMatrix, fitted:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    from fedsim.participation.schedules.pictures import BLUE, ORANGE
+    from fedsim.participation.schedules.plots import BLUE, ORANGE
     from fedsim.system.files import atomic_write
 
     rounds, clients = available.shape

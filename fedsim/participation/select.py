@@ -12,7 +12,7 @@ from annotated_types import Ge
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_key, draw_uniforms
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,13 +71,13 @@ class SelectedProcess:
     @property
     def period(self) -> int | None:
         """The number of rounds after which the participation probabilities repeat, or None if it is unknown."""
-        return rhythm.get_period(self.inner)
+        return periodicity.get_period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it has no closed form."""
         if self._inner_cohort_size is not None:
             return self.probabilities
-        available = rhythm.get_round_probabilities(self.inner, round)
+        available = periodicity.get_round_probabilities(self.inner, round)
         if available is None or not ((available == 0) | (available == 1)).all():
             return None
         sampled: Vector = available * min(1.0, self.size / max(available.sum(), 1))
@@ -89,4 +89,4 @@ class SelectedProcess:
         base = self.inner.probabilities
         if base is not None and self._inner_cohort_size is not None:
             return np.asarray(base * (min(self.size, self._inner_cohort_size) / self._inner_cohort_size), np.float64)
-        return None if base is None else rhythm.compute_mean_probabilities(self)
+        return None if base is None else periodicity.compute_mean_probabilities(self)

@@ -21,7 +21,7 @@ from annotated_types import Ge
 
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Parameters
-from fedsim.core.local_work import Counts, LocalTrainingConfig
+from fedsim.core.local_training import Counts, LocalTrainingConfig
 from fedsim.core.personal import PersonalLane, PersonalMethod, with_training_length
 
 

@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge
 
-from fedsim.core.local_work import Counts, LocalTrainingConfig
+from fedsim.core.local_training import Counts, LocalTrainingConfig
 from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, with_training_length
 
 

@@ -1,7 +1,7 @@
 """Load and validate scenarios. A scenario is the configuration of an experiment, usually written as a YAML file."""
 
-from fedsim.scenario.checks.notices import explain_missing_participants, find_warnings
-from fedsim.scenario.identity import find_parent_container, hash_input_files, replace_paths_with_hashes, scenario_hash
+from fedsim.scenario.checks.warnings import explain_missing_participants, find_warnings
+from fedsim.scenario.hashing import find_parent_container, hash_input_files, replace_paths_with_hashes, scenario_hash
 from fedsim.scenario.loading import apply_quick_overrides, expand_sweep, from_dict, load, override
 from fedsim.scenario.raw import convert_to_yaml_value, parse_yaml_text
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, Variant
@@ -19,8 +19,8 @@ from fedsim.scenario.sections import (
     RayEngine,
     SerialEngine,
 )
+from fedsim.scenario.serialization import dump, slugify, to_mapping
 from fedsim.scenario.sources import ValueWithSource, add_source_locations, get_value_sources
-from fedsim.scenario.text import dump, slugify, to_mapping
 
 __all__ = [
     "STUDY_SECTIONS",

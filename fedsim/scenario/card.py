@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_rankable, check_target_range
 from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_measure
 

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_metric_name, check_rankable
 
 ROUNDS_TO_TARGET = "rounds_to_target"

@@ -12,7 +12,7 @@ from math import prod
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.accepted import is_stored_input
+from fedsim.core.config.stored_input import is_stored_input
 from fedsim.metrics.registry import check_rankable
 from fedsim.plugins.reference import (
     OBJECT_PREFIX,
@@ -22,7 +22,6 @@ from fedsim.plugins.reference import (
     PythonObject,
     resolve_object,
 )
-from fedsim.scenario.check import INVALID, ValidationContext, validate_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import check_across_sections
 from fedsim.scenario.messages import did_you_mean, escape_control_characters, format_value
@@ -51,6 +50,7 @@ from fedsim.scenario.tree import (
     find_node,
 )
 from fedsim.scenario.types import get_config_keys, map_keys_to_paths
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_keys
 
 MAX_RUNS = 10_000
 MAX_KEY_LENGTH = 200

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.check import ValidationContext
 from fedsim.scenario.messages import format_value
 from fedsim.scenario.tree import (
     ListNode,
@@ -21,6 +20,7 @@ from fedsim.scenario.tree import (
     to_plain_value,
 )
 from fedsim.scenario.types import get_allowed_values, get_config_keys, get_value_type
+from fedsim.scenario.validation import ValidationContext
 
 
 def merge_trees(

@@ -17,11 +17,10 @@ from typing import Any, Literal, get_origin
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import get_item_type
 from fedsim.core.config.inputs import get_input_marker, resolve_path
-from fedsim.core.config.plain import get_config_options
+from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import ObjectReference, PythonObject
 from fedsim.scenario import yaml_reader as document
-from fedsim.scenario.check import ValidationContext
 from fedsim.scenario.checks.variants import remove_sections
 from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, merge_trees, set_null
 from fedsim.scenario.messages import escape_control_characters, format_value
@@ -43,6 +42,7 @@ from fedsim.scenario.tree import (
     to_plain_value,
 )
 from fedsim.scenario.types import get_allowed_values, get_config_keys, list_config_classes
+from fedsim.scenario.validation import ValidationContext
 
 DICT_FILE_NAME = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""

@@ -11,11 +11,11 @@ from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 from fedsim import data, models
 from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
-from fedsim.data.reading.validation import use_validation_set
+from fedsim.data.reading.validation_set import use_validation_set
 from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin

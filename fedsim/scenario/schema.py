@@ -10,10 +10,9 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from fedsim.core.config.plain import serialize_config_value
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.config.spelling import ALIASES, resolve_field_name
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
-from fedsim.scenario.check import build_validator
 from fedsim.scenario.checks.searches import SearchOptions, SearchRange
 from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME_LENGTH
 from fedsim.scenario.messages import get_length_limits
@@ -26,6 +25,7 @@ from fedsim.scenario.types import (
     get_summary_line,
     read_field_docstrings,
 )
+from fedsim.scenario.validation import build_validator
 
 Schema = dict[str, Any]
 PluginClasses = Sequence[type]

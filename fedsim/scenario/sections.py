@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged import OneOf, Tagged
 from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as strategy_plugin

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.text import to_mapping
+from fedsim.scenario.serialization import to_mapping
 from fedsim.scenario.tree import SourceLocation, find_nearest_node, find_node
 
 

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.core.config.plain import get_config_options
+from fedsim.core.config.serialization import get_config_options
 from fedsim.core.config.spelling import ALIASES, resolve_field_name
 from fedsim.plugins.extension_point import PluginConfig, is_plain_value
 from fedsim.plugins.reference import PythonObject

@@ -29,7 +29,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import BufferedWork, JobAssignment
 from fedsim.core.sums import MODEL_LAG
 from fedsim.participation.buffered.jobs import Job, ScheduleCursor, ServerStep, list_clients
-from fedsim.server.coordinator import JobsInFlight, ModelVersion, RoundResult, ServerState
+from fedsim.server.base import JobsInFlight, ModelVersion, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
 

@@ -26,7 +26,7 @@ from fedsim.core.coefficients import Coefficients, replace_array
 from fedsim.core.contracts import Ids, Parameters, RuleState, RunConstant, Vector
 from fedsim.core.state import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
 from fedsim.core.sums import DELTA, group_by_node, sum_statistics_exactly
-from fedsim.server.coordinator import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_in_order
+from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_in_order
 from fedsim.server.strategy import RuleStrategy
 
 StrategyFactory = Callable[..., RuleStrategy]

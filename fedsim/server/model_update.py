@@ -10,7 +10,7 @@ from fedsim.core import Layout, Rule
 from fedsim.core.contracts import Vector
 from fedsim.optimizers.server import ServerStepInfo
 from fedsim.plugins.extension_point import copy_for_plugin
-from fedsim.server.coordinator import ServerState
+from fedsim.server.base import ServerState
 
 
 def update_model(

@@ -8,7 +8,7 @@ from fedsim.core import Cohort, Population
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
-from fedsim.scenario.checks.strategy.noise import find_unmet_privacy_assumptions
+from fedsim.scenario.checks.strategy.privacy import find_unmet_privacy_assumptions
 from fedsim.strategies.fedavg import FedAvg
 
 

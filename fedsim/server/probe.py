@@ -20,7 +20,7 @@ Under a buffered server the M cohorts are the next M buffers of the schedule, ea
 The deltas are still those at the current model. The estimate therefore shows what the clients' speeds and the staleness
 weights do to the update. `BiasVarianceProbe.measure_staleness_error` reports separately what it costs that the model has moved since.
 
-With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.product_probe`). The values for the
+With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.lora_probe`). The values for the
 factors are reported beside them.
 """
 
@@ -38,20 +38,20 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Correction, EnvironmentInfo, Population, Rule, ScenarioError, rng
 from fedsim.core.coefficients import Coefficients, compute_coefficients
-from fedsim.core.config.plain import format_short_value
+from fedsim.core.config.serialization import format_short_value
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector, group_by_node
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.held_out import draw_held_out_clients
-from fedsim.participation.redraw import get_independent_probabilities, make_cohort_sampler
+from fedsim.participation.resampling import get_independent_probabilities, make_cohort_sampler
 from fedsim.plugins.extension_point import copy_for_plugin
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
-from fedsim.server.coordinator import ServerState
-from fedsim.server.product_probe import LoraProductDistances, embed_weight_changes, zero_paused_factor
+from fedsim.server.base import ServerState
+from fedsim.server.lora_probe import LoraProductDistances, embed_weight_changes, zero_paused_factor
 from fedsim.strategies import get_catalog
 from fedsim.strategies.shorthands.base import Shorthand
 

@@ -40,10 +40,10 @@ from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, copy_for_plugin
 from fedsim.privacy.noise import GaussianSumNoise
-from fedsim.server.adapters import LoraServer
-from fedsim.server.coordinator import RoundResult, ServerState, ServerStrategy
+from fedsim.server.base import RoundResult, ServerState, ServerStrategy
+from fedsim.server.lora import LoraServer
 from fedsim.server.model_update import update_model
-from fedsim.strategies.rates import Rates, compute_rate_ratio, compute_rescaling_factors
+from fedsim.strategies.lr_rescaling import Rates, compute_rate_ratio, compute_rescaling_factors
 
 
 @dataclass

@@ -11,17 +11,17 @@ from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
-from fedsim.analysis import attendance, per_client
+from fedsim.analysis import participation, per_client
 from fedsim.analysis.grouping import RunDescription, find_distinguishing_settings
 from fedsim.metrics.csv_text import escape_formula
 from fedsim.metrics.event_json import to_json_types
-from fedsim.service import live, overlay
+from fedsim.service import event_streams, run_comparison
 from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_json_errors
 from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
+from fedsim.store.ownership import RunOwnershipError
 from fedsim.store.search import RunFilter
-from fedsim.store.senders import RunOwnershipError
 
 MAX_STREAMS = 100
 MAX_COMPARED_RUNS = 60
@@ -58,7 +58,7 @@ class ServiceState:
         """
         if not self.stream_slots.acquire(blocking=False):
             raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
-        return live.stream_with_cleanup(source, self.stream_slots.release)
+        return event_streams.stream_with_cleanup(source, self.stream_slots.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
@@ -126,7 +126,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         run: Annotated[list[str], Query(max_length=MAX_COMPARED_RUNS, description="Run ids; repeat for each")],
         metric: Annotated[str, Query(max_length=200)] = "test_accuracy",
         x: Annotated[
-            overlay.Axis,
+            run_comparison.Axis,
             Query(description="The x axis: rounds, simulated time, client updates, bytes or training time"),
         ] = "round",
         points: Points = 400,
@@ -138,7 +138,9 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         # Remove duplicates but keep the order, because the first group is the baseline.
         descriptions = [_build_run_description(state.read_run(run_id)) for run_id in dict.fromkeys(run)]
         return JSONResponse(
-            overlay.build_comparison_data(state.store, descriptions, _remove_nul_characters(metric) or "", x, points)
+            run_comparison.build_comparison_data(
+                state.store, descriptions, _remove_nul_characters(metric) or "", x, points
+            )
         )
 
     @router.post("/events", status_code=200, responses=FORBIDDEN_ERROR)
@@ -204,7 +206,9 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         state.read_run(run)
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
         parts = queries.read_series(state.store, wanted)
-        return {name: live.downsample(points_of_metric, points) for (_, name), points_of_metric in parts.items()}
+        return {
+            name: event_streams.downsample(points_of_metric, points) for (_, name), points_of_metric in parts.items()
+        }
 
     @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)
     def notices(run: str, limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000) -> list[dict[str, Any]]:
@@ -232,7 +236,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
         limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000,
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
-        return attendance.summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
+        return participation.summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
 
     @router.get("/runs/{run}/client-scores", responses=NOT_FOUND_ERROR)
     def client_scores(run: str) -> dict[str, Any]:
@@ -250,7 +254,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, Any]:
         """Return participation rates, averaged over blocks of clients and rounds."""
         count = state.read_run(run)["num_clients"]
-        return attendance.compute_participation_grid(
+        return participation.compute_participation_grid(
             state.store, run, count, first=first, last=last, rows=rows, columns=columns
         )
 
@@ -260,11 +264,13 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
         state.read_run(run)
         return state.reserve_stream_slot(
-            live.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
+            event_streams.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
         )
 
     def open_list_stream() -> AsyncIterator[ServerSentEvent]:
-        return state.reserve_stream_slot(live.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set))
+        return state.reserve_stream_slot(
+            event_streams.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set)
+        )
 
     @router.get("/stream", responses=declare_json_errors(API_ERRORS), response_class=EventSourceResponse)
     async def stream(

@@ -7,10 +7,10 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, PlainTextResponse
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
+from fedsim.service.access_control import AccessMiddleware, AccessRules
 from fedsim.service.api import ServiceState, build_routes
 from fedsim.service.assets import ASSETS
 from fedsim.service.errors import COMMON_ERRORS, UNAUTHORIZED_ERROR, declare_json_errors
-from fedsim.service.guard import AccessMiddleware, AccessRules
 from fedsim.service.prometheus import format_prometheus_text
 from fedsim.store import queries
 from fedsim.store.database import Store

@@ -21,7 +21,7 @@ from pydantic import (
 
 from fedsim.metrics.event_json import event_from_dict
 from fedsim.metrics.events import Event
-from fedsim.service.tally import MAX_EVENTS
+from fedsim.service.json_limits import MAX_EVENTS
 
 MAX_TIMESTAMP_S = 253_370_764_800
 """The start of the year 9999, the last year that date libraries support."""

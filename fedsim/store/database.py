@@ -22,8 +22,8 @@ from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Event
 from fedsim.store import schema
 from fedsim.store.engines import create_store_engine
-from fedsim.store.rows import write_events
-from fedsim.store.senders import claim_runs
+from fedsim.store.event_writer import write_events
+from fedsim.store.ownership import claim_runs
 
 LOCK_TIMEOUT_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""

@@ -10,7 +10,7 @@ from sqlalchemy import delete, select
 from fedsim.core.errors import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.rows import build_upsert, sanitize_text
+from fedsim.store.event_writer import build_upsert, sanitize_text
 
 MAX_TAG_LENGTH = 100
 

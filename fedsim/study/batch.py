@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import HashedInput, describe_input_changes, require_unchanged, resolve_path
-from fedsim.core.config.plain import serialize_config_value
+from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.core.formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.folder import (
@@ -39,13 +39,13 @@ from fedsim.scenario import (
     replace_paths_with_hashes,
     slugify,
 )
-from fedsim.scenario.corrected import describe_numerical_fixes
-from fedsim.scenario.identity import list_compatible_hashes
+from fedsim.scenario.hashing import list_compatible_hashes
 from fedsim.scenario.loading import providing_objects
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, used_same_objects
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.cluster.connection import keeping_session_open
-from fedsim.study.earlier import UNHASHED_SECTIONS, find_earlier_study, list_stored_runs, sort_by_matching_label
+from fedsim.study.stored_runs import UNHASHED_SECTIONS, find_earlier_study, list_stored_runs, sort_by_matching_label
 from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from time import perf_counter
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.grid import CollectedReplies
 from fedsim.backends.serial import SerialGrid
-from fedsim.clients.kernels.stream import Lane, LaneBatcher
+from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher
 from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
 from fedsim.engine.round.suspension import PendingRound, Suspendable
 from fedsim.system.signals import Stopped

@@ -8,11 +8,11 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
-from fedsim.analysis.attendance import participants_differ
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.participation import participants_differ
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import HashedInput
 from fedsim.core.config.spelling import replace_key_aliases
@@ -29,7 +29,7 @@ from fedsim.study.batch import (
     lock_study_folder,
     split_finished_runs,
 )
-from fedsim.study.search.goals import check_metric_is_reported
+from fedsim.study.search.objective import check_metric_is_reported
 from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategies import find_explicit_keys, get_compared_entries, merge_errors, replace_strategy

@@ -13,7 +13,7 @@ from itertools import pairwise
 from math import ceil
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.clients.kernels.update import StepSettings
+from fedsim.clients.kernels.step_settings import StepSettings
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import is_deterministic

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.plain import serialize_config_value
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.scenario import Scenario, parse_yaml_text
 from fedsim.study.strategies import (
     CommandLineVariant,

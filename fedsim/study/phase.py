@@ -23,7 +23,7 @@ from fedsim.analysis.phase.files import write_phase_files
 from fedsim.analysis.phase.map import BorderValidation, PhaseMap
 from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
-from fedsim.core.config.plain import serialize_config_value
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
 from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.outputs import locate_summary_store

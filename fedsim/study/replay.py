@@ -12,8 +12,8 @@ from pathlib import Path
 
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.folder import hash_params, read_previous_run

@@ -22,11 +22,11 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
 from fedsim.scenario.card import Card, PublishedResult
-from fedsim.scenario.check import INVALID, ValidationContext, validate_node
 from fedsim.scenario.claim import Claim
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
 from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node, find_node, to_plain_value
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_node
 from fedsim.study.compare import compare
 from fedsim.study.seeds import resolve_seeds
 from fedsim.study.strategies import get_compared_entries

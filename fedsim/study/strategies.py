@@ -13,7 +13,7 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError
-from fedsim.core.config.plain import format_short_value, serialize_config_value
+from fedsim.core.config.serialization import format_short_value, serialize_config_value
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,

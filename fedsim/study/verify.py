@@ -16,14 +16,14 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import NewerFormatError
 from fedsim.core.state import OUTLINE
-from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.checkpoint.local import VerifiedCheckpoint
-from fedsim.engine.checkpoint.place import locate_checkpoints
+from fedsim.engine.checkpoint import storage as checkpoint
+from fedsim.engine.checkpoint.location import locate_checkpoints
+from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.checksums import are_checksums_current, find_damaged_files
 from fedsim.engine.run.folder import (

@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.accepted import began_in_old_release
+from fedsim.core.config.stored_input import began_in_old_release
 from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 

@@ -6,8 +6,8 @@ Importing this package does not load PyTorch.
 from __future__ import annotations
 
 from fedsim.task.config import LearningTask
+from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
-from fedsim.task.usual import choose_default_loss
 
 __all__ = ["LearningTask", "Loss", "TaskMetric", "choose_default_loss"]

@@ -9,9 +9,9 @@ from typing import Annotated
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.tagged import OneOf
 from fedsim.task import losses, metrics, plugin
+from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
-from fedsim.task.usual import choose_default_loss
 
 AnyLoss = Annotated[Loss, OneOf("kind", losses.get_catalog, plugin.LOSS_EXTENSION_POINT)]
 AnyMetric = Annotated[

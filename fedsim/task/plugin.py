@@ -34,10 +34,10 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
+from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, MaskableLoss, OutputKind
 from fedsim.task.masking import select_unmasked, trim_target_padding
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
-from fedsim.task.usual import choose_default_loss
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -46,7 +46,7 @@ from annotated_types import Ge, Gt
 from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
 from fedsim.optimizers.schedules import AnySchedule
-from fedsim.strategies.clusters.inside import AnyRule
+from fedsim.strategies.clusters.inner_rules import AnyRule
 from fedsim.strategies.fedavg import FedAvg
 
 

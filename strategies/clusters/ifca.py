@@ -26,7 +26,7 @@ from annotated_types import Ge
 
 from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population
-from fedsim.strategies.clusters.inside import AnyRule
+from fedsim.strategies.clusters.inner_rules import AnyRule
 from fedsim.strategies.fedavg import FedAvg
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import cache
 
 from fedsim.core import Correction
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 
 
 @cache

@@ -41,10 +41,10 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.client_hooks import AdaptiveLrSettings, ClientInstructions, HookInputs, TrainingAdjustments
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.core.sums import Sums, Vector
-from fedsim.optimizers.pacing import MultiplicativeLrSettings
+from fedsim.optimizers.adaptive_lr import MultiplicativeLrSettings
 
 AUTHORS_BOUND = 10.0
 

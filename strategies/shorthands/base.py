@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from fedsim.core.contracts import Cohort, Correction, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.inverse import InverseProbabilities
+from fedsim.strategies.inverse_probability import InverseProbabilities
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,7 +21,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.core.contracts import ClientInstructions, Cohort
-from fedsim.strategies.inverse import InverseProbabilities
+from fedsim.strategies.inverse_probability import InverseProbabilities
 from fedsim.strategies.shorthands.base import Shorthand
 
 

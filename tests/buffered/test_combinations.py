@@ -10,7 +10,7 @@ import fedsim
 from fedsim import strategies
 from fedsim.cli import main
 from fedsim.core import NonFiniteError, Rule
-from fedsim.core.config.catalogue import create_lazy_catalog
+from fedsim.core.config.catalog import create_lazy_catalog
 from tests import commands
 from tests.buffered.test_reproducibility import ASYNCHRONOUS, DIGITS, read_results
 

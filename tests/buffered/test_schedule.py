@@ -13,7 +13,7 @@ from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.participation.buffered import simulated
+from fedsim.participation.buffered import simulated_schedule
 from fedsim.participation.buffered.jobs import hash_arrivals
 from fedsim.study.plan import estimate_run
 
@@ -178,7 +178,7 @@ IMPOSSIBLE = [
 
 @pytest.mark.parametrize(("key", "settings"), IMPOSSIBLE)
 def test_impossible_scenario_is_rejected_before_training(key, settings, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(simulated, "MAX_EVENTS_WITHOUT_UPDATE", 100)
+    monkeypatch.setattr(simulated_schedule, "MAX_EVENTS_WITHOUT_UPDATE", 100)
     (tmp_path / "bad.yaml").write_text(yaml.safe_dump(settings))
     assert main(["run", str(tmp_path / "bad.yaml"), "--out", str(tmp_path / "run")]) == 2
     assert key in capsys.readouterr().err

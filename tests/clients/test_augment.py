@@ -14,7 +14,7 @@ from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
-from fedsim.data.reading.normalise import ChannelStatistics, normalize_data
+from fedsim.data.reading.normalization import ChannelStatistics, normalize_data
 from fedsim.models.linear import Linear
 from tests.clients.fakes import COUNTS, collect, ragged, train
 
@@ -104,7 +104,7 @@ def test_augmentation_does_not_depend_on_how_steps_are_loaded(monkeypatch: pytes
     for lane in (1, 5):
         monkeypatch.undo()
         whole = train(Linear(), replace(work, lane=lane), data, EVERYONE)
-        monkeypatch.setattr("fedsim.clients.kernels.feed._GATHER_BYTES", 1)
+        monkeypatch.setattr("fedsim.clients.kernels.data_loading._GATHER_BYTES", 1)
         assert np.array_equal(whole.deltas, train(Linear(), replace(work, lane=lane), data, EVERYONE).deltas)
 
 

@@ -21,7 +21,7 @@ from fedsim.clients.custom.work import UserClassWorkFactory
 from fedsim.clients.delivery import DeliveryResult, UpdateDelivery
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.client_work import LocalTrainingResult, TrainingMethod
+from fedsim.core.training_method import LocalTrainingResult, TrainingMethod
 from fedsim.models import Model
 from fedsim.models.linear import Linear
 from fedsim.plugins.errors import PluginError

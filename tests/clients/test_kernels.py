@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import LaneResult, sequential, vmap
-from fedsim.clients.kernels.feed import DeviceResidentSource, GatheringSource
+from fedsim.clients.kernels.data_loading import DeviceResidentSource, GatheringSource
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer

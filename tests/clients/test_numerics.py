@@ -13,7 +13,7 @@ import pytest
 import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
-from fedsim.clients.kernels.feed import ReusableMatrix, copy_to_tensor
+from fedsim.clients.kernels.data_loading import ReusableMatrix, copy_to_tensor
 from fedsim.clients.numerics import set_reproducible_numerics
 
 CPU = torch.device("cpu")

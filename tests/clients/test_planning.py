@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedsim.clients.kernels.choice import (
+from fedsim.clients.kernels.selection import (
     MAX_LANE_SIZE,
     KernelChoice,
     choose_kernel,

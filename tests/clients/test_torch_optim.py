@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels.stack import MlpStepper
+from fedsim.clients.kernels.stacked_mlp import MlpStepper
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
@@ -340,7 +340,7 @@ def test_a_module_that_no_kernel_reproduces_gets_a_warning(caplog: pytest.LogCap
             return super().forward(x * stream.uniform(1, 9))
 
     assert Trainer(model_of([Unrepeatable]), DECAY, DATA, SEED).kernel_choice.kernel == "sequential"
-    assert [record.name for record in caplog.records] == ["fedsim.clients.kernels.reference"]
+    assert [record.name for record in caplog.records] == ["fedsim.clients.kernels.reference_check"]
 
 
 def test_disjoint_slices_of_one_vector_can_be_batched() -> None:

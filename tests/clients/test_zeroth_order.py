@@ -15,7 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment.assembly import build_experiment
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import from_dict
-from fedsim.study.checking import check
+from fedsim.study.conformance import check
 from fedsim.study.replay import replay
 from tests.clients.fakes import full_except
 from tests.models.own import Normalised

@@ -22,7 +22,7 @@ from fedsim.analysis.cards.files import CARD_FORMAT, read_card_json
 from fedsim.cli import main
 from fedsim.core.formats import NewerFormatError, VersionedFormat
 from fedsim.core.state import OUTLINE, pack_state, restore_state
-from fedsim.engine.checkpoint.local import CHECKPOINT_FORMAT
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
 from fedsim.engine.run.folder import RUN_FORMAT, RunMetadata
 from fedsim.metrics.spool import Spool
 
@@ -147,7 +147,7 @@ def test_runs_and_studies_survive_a_new_key_and_a_moved_state_class(unpack: Unpa
     fedsim.run("plugin.yaml", out="runs/current-plugin")  # Its state holds instances of `Cohort`.
     package = copytree(Path(fedsim.__file__).parent, tmp_path / "next/fedsim", ignore=ignore_patterns("__pycache__"))
 
-    work = package / "core/local_work.py"
+    work = package / "core/local_training.py"
     line = "    drop_last: bool ="
     work.write_text(work.read_text().replace(line, f"    new_key: int = field(default=1, metadata=LATER)\n{line}"))
     contracts = package / "core/contracts.py"

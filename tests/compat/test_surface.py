@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from tests.compat import surface
 from tests.compat.freeze import RELEASES
 

@@ -51,7 +51,7 @@ def _imported(path: Path, modules: Mapping[str, Path]) -> set[str]:
 def test_there_are_no_import_cycles() -> None:
     modules = _files()
     imports = {name: _imported(path, modules) - {name} for name, path in modules.items()}
-    assert len(imports["fedsim.engine.round.rounds"]) > 5
+    assert len(imports["fedsim.engine.round.loop"]) > 5
     assert len([*TopologicalSorter(imports).static_order()]) == len(modules)
 
 

@@ -24,7 +24,7 @@ LINUX = re.compile(r"/proc\b|memfd_create|sched_getaffinity|/dev/shm|import (?:f
 GUARDED = {
     "system/portable.py",
     "backends/shared_memory.py",
-    "models/modules/frozen_memory.py",
+    "models/modules/shared_frozen_weights.py",
     "backends/processes/worker.py",
     "backends/ray/reaper.py",
 }

@@ -18,7 +18,7 @@ from fedsim.data.fetched.mushroom import Mushroom
 from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.images.cifar import Cifar
 from fedsim.data.images.femnist import Femnist
-from fedsim.data.reading.roles import collect_speeches
+from fedsim.data.reading.shakespeare_roles import collect_speeches
 from fedsim.data.sources import get_catalog
 from fedsim.scenario import from_dict, hash_input_files, scenario_hash
 from tests.data.conftest import numbered

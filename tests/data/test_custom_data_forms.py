@@ -20,7 +20,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.plugin import EXTENSION_POINT, contains_examples, get_partitioning_keys
 from fedsim.data.reading.conversion import convert_dataset
-from fedsim.data.reading.frames import ColumnNames
+from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.reference import PythonObject

@@ -10,7 +10,7 @@ from torch import nn
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.reading.dict_inputs import pack_and_pad_inputs
-from fedsim.models.modules.calling import add_input_output_hooks
+from fedsim.models.modules.input_output_hooks import add_input_output_hooks
 
 SCENARIO = {
     "name": "dict",

@@ -8,7 +8,7 @@ import pytest
 
 from fedsim.data.plugin import contains_examples
 from fedsim.data.reading.conversion import convert_dataset
-from fedsim.data.reading.frames import ColumnNames
+from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError
 

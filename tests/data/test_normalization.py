@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.clients.kernels.feed import DeviceResidentSource, GatheringSource
+from fedsim.clients.kernels.data_loading import DeviceResidentSource, GatheringSource
 from fedsim.core import ScenarioError
 from fedsim.data import Partitioned
 from fedsim.data.digits import Digits
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.reading.normalise import ChannelStatistics, _measure_channels, normalize_data
+from fedsim.data.reading.normalization import ChannelStatistics, _measure_channels, normalize_data
 from fedsim.engine.experiment.assembly import build_experiment
 from fedsim.scenario import from_dict, scenario_hash
 

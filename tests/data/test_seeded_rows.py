@@ -14,7 +14,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
-from fedsim.data.seeded_rows import SeededClientData
+from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.models.mlp import Mlp
 from tests.clients.fakes import COUNTS, collect, ragged
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fedsim.data.digits import Digits
+from fedsim.data.partition_plot import _spread_labels, plot_partition
 from fedsim.data.partitions.dirichlet import Dirichlet
-from fedsim.data.picture import _spread_labels, plot_partition
 from fedsim.data.summary import DataSummary, summarize_labels
 from fedsim.data.synthetic import Synthetic
 

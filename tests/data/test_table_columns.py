@@ -14,7 +14,7 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
-from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
 from fedsim.data.reading.targets import interpret_targets
 from fedsim.data.table import Table

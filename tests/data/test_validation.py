@@ -7,8 +7,8 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.data.digits import Digits
-from fedsim.data.reading.validation import use_validation_set
-from fedsim.data.reading.windows import WindowSplitter
+from fedsim.data.reading.token_windows import WindowSplitter
+from fedsim.data.reading.validation_set import use_validation_set
 from fedsim.data.synthetic import Synthetic, SyntheticData
 from fedsim.scenario import from_dict
 

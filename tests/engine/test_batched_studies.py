@@ -13,7 +13,7 @@ from weakref import WeakSet
 import pytest
 
 import fedsim
-from fedsim.clients.kernels.stream import LaneResults
+from fedsim.clients.kernels.lane_batching import LaneResults
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
@@ -122,9 +122,9 @@ def test_client_error_fails_only_its_own_run(tmp_path: Path, monkeypatch: pytest
 
 
 def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from fedsim.engine.round import rounds
+    from fedsim.engine.round import loop
 
-    record = rounds.RoundLoop.record_round
+    record = loop.RoundLoop.record_round
     count = 0
 
     def recorded(self: Any, round: int, *rest: Any, **named: Any) -> None:
@@ -134,7 +134,7 @@ def test_interrupt_saves_all_batched_runs_for_resume(tmp_path: Path, monkeypatch
         if count == 10:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(rounds.RoundLoop, "record_round", recorded)
+    monkeypatch.setattr(loop.RoundLoop, "record_round", recorded)
     scenario = from_dict(SCENARIO | {"compare": RULES[:2]})
     with pytest.raises(Stopped):
         compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, signals=get_stop_signals())

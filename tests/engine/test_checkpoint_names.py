@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core.state import OUTLINE, flatten_state, restore_state
-from fedsim.engine.round.measure import InverseProbabilityTotals, RunTotals
+from fedsim.engine.round.metrics import InverseProbabilityTotals, RunTotals
 from fedsim.engine.round.server_loop import TrainingState
 from fedsim.engine.run.run import execute_run
 from fedsim.scenario import from_dict
-from fedsim.server.coordinator import ServerState
+from fedsim.server.base import ServerState
 
 NAMES = {
     "progress": {"round"},

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.formats import count_row_bytes
 from fedsim.clients.memory import Memory
+from fedsim.clients.storage_formats import count_row_bytes
 from fedsim.core import Cohort, Population, Rule, Task
 from fedsim.core.sums import Dot, LinearSum, Sums, Vector
 from fedsim.engine.run.run import resume

@@ -27,10 +27,10 @@ from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.run import resume
 from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
+from fedsim.models.initialization import WeightsFile
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules import generators
 from fedsim.models.modules.building import build_model
-from fedsim.models.starting import WeightsFile
 from fedsim.study.verify import verify
 from tests.engine.matrix import full_except
 from tests.models.own import Layers, LowRank, Normalised

@@ -15,7 +15,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.engine.run.folder import METADATA_FILE
 from fedsim.models.modules.building import build_layout
-from fedsim.models.modules.frozen import compute_frozen_sha256
+from fedsim.models.modules.frozen_weight_hash import compute_frozen_sha256
 from tests.engine.matrix import full_except
 
 NET = """

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.engine.checkpoint.local import write_checkpoint
+from fedsim.engine.checkpoint.storage import write_checkpoint
 from fedsim.engine.run.run import execute_run, resume
 from fedsim.study.verify import verify
 from fedsim.system.remote_folder import CheckpointURL

@@ -20,7 +20,7 @@ import pytest
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.backends.processes.hosts import ProcessHosts
-from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER, list_checkpoints
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
 from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable

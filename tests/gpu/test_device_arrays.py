@@ -5,8 +5,8 @@ from copy import deepcopy
 import numpy as np
 import pytest
 
-from fedsim.clients import device, formats
-from fedsim.clients.device import ArrayDevice, DeviceArray
+from fedsim.clients import device_arrays, storage_formats
+from fedsim.clients.device_arrays import ArrayDevice, DeviceArray
 from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.memory import Memory
 from fedsim.clients.sketch import MAX_UNPROJECTED_SIZE, RandomProjection
@@ -50,7 +50,7 @@ EXPRESSIONS = {
 
 @pytest.mark.parametrize("name", EXPRESSIONS)
 def test_an_expression_stays_on_the_device_and_equals_numpy(name, monkeypatch):
-    monkeypatch.setattr(device, "FLOAT64_CHUNK_BYTES", 8 * 4 * 16)  # The reductions take four parts.
+    monkeypatch.setattr(device_arrays, "FLOAT64_CHUNK_BYTES", 8 * 4 * 16)  # The reductions take four parts.
     expected = EXPRESSIONS[name](ROWS.copy())
     with monkeypatch.context() as patch:
         patch.setattr(DeviceArray, "__array__", lambda *_, **__: pytest.fail("an operand was downloaded"))
@@ -76,7 +76,7 @@ def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
 def test_storage_formats_give_the_same_results_as_on_the_cpu(dtype):
-    number_format, clients = formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
+    number_format, clients = storage_formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
     rows = ROWS * np.array([[1], [0], [1e-20], [1e20]], np.float32)
     stored = number_format.encode(ArrayDevice("cuda").move_array(rows), clients, 2)
     expected = number_format.encode(rows, clients, 2)

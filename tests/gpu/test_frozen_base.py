@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from fedsim.models.modules.frozen_memory import share_frozen_parameters
+from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 
 
 def test_two_modules_share_the_base_on_the_device():

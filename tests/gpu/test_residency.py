@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu_overhead import WORKLOAD
-from fedsim.clients import device
+from fedsim.clients import device_arrays
 from fedsim.clients.evaluation import Evaluator
 from tests.clients.fakes import full_except
 from tests.gpu import simulated_cuda
@@ -102,7 +102,9 @@ def test_spilling_stored_updates_changes_no_result(tier, monkeypatch):
     resident = run(source)
     monkeypatch.setattr("fedsim.clients.memory.BLOCK_ROWS", 2)
     answers = iter([True, False] * 1000)  # Every second block finds room on the GPU.
-    monkeypatch.setattr(device.ArrayDevice, "has_free_memory", lambda self, nbytes: self.is_gpu and next(answers))
+    monkeypatch.setattr(
+        device_arrays.ArrayDevice, "has_free_memory", lambda self, nbytes: self.is_gpu and next(answers)
+    )
     spilled = run(source)
     assert (spilled["params_sha256"], spilled["final"]) == (resident["params_sha256"], resident["final"])
 

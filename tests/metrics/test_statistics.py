@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.core.sums import NO_STATISTICS, add_statistics, sum_statistics_exactly
-from fedsim.engine.round.measure import compute_update_variance
+from fedsim.engine.round.metrics import compute_update_variance
 
 # Integers of this size add without rounding, so the properties hold exactly.
 exact = st.dictionaries(st.sampled_from("abc"), st.integers(-(2**40), 2**40).map(float))

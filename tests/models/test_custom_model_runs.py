@@ -16,10 +16,10 @@ from torch import nn
 import fedsim
 from fedsim.cli import main
 from fedsim.core import CapacityError, FedsimError, ScenarioError
+from fedsim.models.initialization import WeightsFile
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules import building
-from fedsim.models.modules.files import load_initial_weights
-from fedsim.models.starting import WeightsFile
+from fedsim.models.modules.weight_files import load_initial_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.*", "ignore:.*[Ss]parse.*")
 

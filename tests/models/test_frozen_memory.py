@@ -15,10 +15,10 @@ import fedsim
 from fedsim.backends.host import Host
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.engine.experiment import build_experiment
-from fedsim.models.modules import frozen_memory
-from fedsim.models.modules.frozen_memory import share_frozen_parameters
+from fedsim.models.modules import shared_frozen_weights
+from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.scenario import load
 
 CODE = """
@@ -117,7 +117,7 @@ def test_the_driver_and_a_host_hold_one_base_in_its_own_type():
 
 def test_sharing_does_not_change_the_result(monkeypatch):
     shared = fedsim.run("s.yaml", out="a")
-    monkeypatch.setattr(frozen_memory, "MIN_SHARED_MODEL_BYTES", 1 << 40)
+    monkeypatch.setattr(shared_frozen_weights, "MIN_SHARED_MODEL_BYTES", 1 << 40)
     alone = fedsim.run("s.yaml", out="b")
     assert shared.final["test_loss"] == alone.final["test_loss"]
     assert (shared.folder / "params.npz").read_bytes() == (alone.folder / "params.npz").read_bytes()
@@ -126,7 +126,7 @@ def test_sharing_does_not_change_the_result(monkeypatch):
 @pytest.mark.slow
 def test_hosts_map_the_drivers_base_and_custom_work_cannot_change_it(quick_hosts):
     experiment = build_experiment(load("s.yaml"))
-    held = [os.fstat(one._file).st_ino for one in frozen_memory._segments]
+    held = [os.fstat(one._file).st_ino for one in shared_frozen_weights._segments]
     run = fedsim.run("s.yaml", client__work="./net.py:Overwrite", engine={"kind": "processes", "hosts": 2})
     values = run.rounds.groupby("metric").value
     assert set(values.get_group("client.found")) == {-1.0}

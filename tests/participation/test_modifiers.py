@@ -31,7 +31,7 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.redraw import (
+from fedsim.participation.resampling import (
     fix_one_time_draws,
     get_independent_probabilities,
     is_independent_bernoulli,

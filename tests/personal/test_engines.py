@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.clients.kernels.stream import LaneResults
+from fedsim.clients.kernels.lane_batching import LaneResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.clients.fakes import full_except

@@ -14,9 +14,9 @@ import pytest
 from fastapi import FastAPI
 
 from fedsim.metrics import Evaluated, RoundDone, RunEnded, RunStarted
+from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
-from fedsim.service.guard import AccessRules
-from fedsim.service.listening import Server, open_listening_socket
+from fedsim.service.http_server import Server, open_listening_socket
 from fedsim.store.database import Store
 from tests.metrics.conftest import closed_address, postgres_server
 

@@ -5,9 +5,9 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from fedsim.service.access_control import AccessRules, RequestLimits
 from fedsim.service.app import create_app
 from fedsim.service.assets import ASSETS
-from fedsim.service.guard import AccessRules, RequestLimits
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, Client, run_started
 

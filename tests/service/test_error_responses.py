@@ -8,8 +8,8 @@ import jsonschema
 import pytest
 
 from fedsim.metrics.event_json import to_json
+from fedsim.service.access_control import AccessRules, RequestLimits
 from fedsim.service.app import create_app
-from fedsim.service.guard import AccessRules, RequestLimits
 from fedsim.store.database import Store
 from tests.service.conftest import Client, run_started
 

@@ -11,8 +11,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
+from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
-from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
 from tests.service.conftest import evaluated, round_done, run_started
 

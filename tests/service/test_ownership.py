@@ -12,10 +12,10 @@ import pytest
 from fedsim.metrics import Event
 from fedsim.metrics.event_json import to_json
 from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
+from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
-from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
-from fedsim.store.senders import hash_token
+from fedsim.store.ownership import hash_token
 from tests.service.conftest import Client, complete_run, listening, round_done, run_started
 
 ALICE, BOB = "token of alice", "token of bob"

@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from fedsim.analysis.report import build_report
 from fedsim.metrics import Evaluated, RoundDone, RunEnded, new_run_id
 from fedsim.metrics.client_scores import ClientScores
-from fedsim.service.guard import AccessRules
+from fedsim.service.access_control import AccessRules
 from fedsim.store import tags
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, listening, run_started

@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from fedsim.analysis.grouping import flatten_yaml
-from fedsim.service import protocol
-from fedsim.service.tally import MAX_EVENTS, JsonTokenCounter
+from fedsim.service import connection_limits
+from fedsim.service.json_limits import MAX_EVENTS, JsonTokenCounter
 from fedsim.store.database import Store
 from tests.service.conftest import Client, run_started
 
@@ -104,14 +104,16 @@ def _open_unfinished_request(address: str) -> socket.socket:
 
 
 def test_unfinished_request_times_out(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol.TimeoutProtocol, "request_s", 0.1)
+    monkeypatch.setattr(connection_limits.TimeoutProtocol, "request_s", 0.1)
     with _open_unfinished_request(address) as opened:
         assert opened.recv(1) == b""
 
 
 def test_unfinished_requests_do_not_block_other_clients(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol, "compute_connection_limit", lambda: 20)
-    monkeypatch.setattr(protocol.TimeoutProtocol, "request_s", 600)  # The half-open requests must not simply time out.
+    monkeypatch.setattr(connection_limits, "compute_connection_limit", lambda: 20)
+    monkeypatch.setattr(
+        connection_limits.TimeoutProtocol, "request_s", 600
+    )  # The half-open requests must not simply time out.
     held = [_open_unfinished_request(address) for _ in range(60)]
     assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200
     for opened in held:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedsim.analysis.grouping import RunDescription, flatten_yaml, group_by_scenario
 from fedsim.analysis.paired import paired_difference
 from fedsim.metrics import RoundDone, RunEnded
-from fedsim.service.thinning import select_point_indices
+from fedsim.service.downsampling import select_point_indices
 from fedsim.store.database import Store
 from tests.service.conftest import Client, complete_run, evaluated, run_started
 

@@ -14,7 +14,7 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
 from fedsim.core import ClientHooks, Cohort, Layout, Population, Rule
-from fedsim.server.coordinator import RoundResult
+from fedsim.server.base import RoundResult
 from fedsim.server.strategy import RuleStrategy
 
 Deltas = Callable[[int, int], Sequence[float]]

@@ -23,7 +23,7 @@ TWO_SPEEDS = {
 
 @pytest.fixture
 def without_pictures(monkeypatch):
-    monkeypatch.setattr("fedsim.participation.buffered.pictures.write_arrival_plots", lambda *_: [])
+    monkeypatch.setattr("fedsim.participation.buffered.plots.write_arrival_plots", lambda *_: [])
 
 
 def show_participation(folder, **sections):

@@ -19,7 +19,7 @@ from fedsim.conformance import (
     check_running_means,
     simulate,
 )
-from fedsim.conformance.play import draw_bernoulli_cohorts, draw_single_client_cohorts
+from fedsim.conformance.simulator import draw_bernoulli_cohorts, draw_single_client_cohorts
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
 from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.sums import LinearSum, Sums, Vector

@@ -13,7 +13,7 @@ import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
 from fedsim.core.client_hooks import AdaptiveLrSettings
 from fedsim.engine.run.run import resume
-from fedsim.optimizers.pacing import AdaptiveLrScheduler
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 from fedsim.scenario import from_dict
 from fedsim.strategies.corrections.fedhyper import ClientLrState, FedHyper
 

@@ -11,7 +11,7 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.strategies.flower import shipped
+from fedsim.strategies.flower import builtin
 
 from .cases import mark_full_except
 
@@ -74,8 +74,8 @@ def stock(name: str, inner: dict[str, Any] | None = None, **options: Any) -> dic
 
 
 def test_the_table_names_every_strategy_that_ships_with_flower() -> None:
-    assert sorted({*OPTIONS, *UNSUPPORTED}) == shipped.list_strategy_names()
-    assert len(shipped.list_strategy_names()) == 18
+    assert sorted({*OPTIONS, *REFUSED}) == builtin.list_strategy_names()
+    assert len(builtin.list_strategy_names()) == 18
 
 
 @pytest.fixture(scope="module")

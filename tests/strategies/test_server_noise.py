@@ -13,7 +13,7 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.scenario import from_dict, scenario_hash

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import Rule
-from fedsim.strategies import intervals
+from fedsim.strategies import participation_intervals
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -99,12 +99,12 @@ def test_estimated_probabilities_are_used_before_they_are_updated_and_advance_in
 
 
 def test_skipped_empty_rounds_advance_the_estimate() -> None:
-    state = intervals.create_estimator(1)
+    state = participation_intervals.create_estimator(1)
     rule = FedStale(probabilities="estimated", on_empty="skip")
     kept = rule.start(np.zeros(1, np.float32), population(1))
     for number in (1, 2):
         kept, update = rule.step(kept, round_of([], number), {"update": np.zeros(1), "innovation": np.zeros(1)})
-        state = intervals.update_estimator(state, np.zeros(0, np.int64), None)
+        state = participation_intervals.update_estimator(state, np.zeros(0, np.int64), None)
         assert update is None
     assert kept.inverse.estimator is not None
     assert kept.inverse.estimator.open.tolist() == state.open.tolist() == [2]

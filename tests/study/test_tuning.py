@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.tuned import Tuning, TuningResult
+from fedsim.analysis.tuning import Tuning, TuningResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict

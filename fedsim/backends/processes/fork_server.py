@@ -27,8 +27,8 @@ from pkgutil import resolve_name
 from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
+from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
 from fedsim.system.garbage_collection import long_lived_allocations, raise_gc_threshold
-from fedsim.variables import SINGLE_THREAD_VARIABLES
 
 REQUEST = struct.Struct("=128sq")
 """A request to the fork server: a function to run in a new worker, or an empty name and the pid of a worker to stop."""

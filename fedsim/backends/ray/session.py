@@ -24,9 +24,9 @@ from fedsim.backends.ray import reaper
 from fedsim.backends.ray.cluster import check_reachable
 from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
 from fedsim.core import CapacityError, ClusterLostError
+from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
 from fedsim.system import cgroup, portable
 from fedsim.system.signals import get_stop_signals
-from fedsim.variables import SINGLE_THREAD_VARIABLES
 
 FIXED_ENVIRONMENT = {
     **SINGLE_THREAD_VARIABLES,

@@ -32,7 +32,7 @@ def serve(
     fedsim serve --port 0
     """
     from fedsim.core import ScenarioError
-    from fedsim.service.guard import LOOPBACK, is_loopback_host
+    from fedsim.service.access_control import LOOPBACK, is_loopback_host
 
     token = os.environ.get(token_env, "").strip() or None
     is_local = is_loopback_host(host)
@@ -42,8 +42,8 @@ def serve(
             f"set one in the environment, e.g. {token_env}=$(openssl rand -hex 16)"
         )
     database, writes = _open(store)
+    from fedsim.service.access_control import AccessRules
     from fedsim.service.app import create_app
-    from fedsim.service.guard import AccessRules
 
     # On a public address, the token protects the server, so any Host header is accepted.
     access = AccessRules(token, (*LOOPBACK, host) if is_local else ())
@@ -75,7 +75,7 @@ def _open(store: str) -> tuple[Store, bool]:
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
     """Open the port, print the address, and serve until a signal arrives."""
     from fedsim.core import ScenarioError
-    from fedsim.service.listening import Server, open_listening_socket
+    from fedsim.service.http_server import Server, open_listening_socket
 
     try:
         listener = open_listening_socket(host, port)

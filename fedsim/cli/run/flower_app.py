@@ -46,7 +46,7 @@ def flower_app(
         if participation is None and out is None:
             folder, seconds = None, run_app(app, nodes, hosts=hosts, address=address, seed=seed)
         else:
-            from fedsim.engine.run.app import record_app
+            from fedsim.engine.run.flower_app import record_app
 
             availability = participation or "{kind: full}"
             folder, seconds = record_app(

@@ -71,7 +71,7 @@ def data(
         raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot; omit --out")
     _print_partition(loaded, dataset, summary)
     if out is not None:
-        from fedsim.data.picture import plot_partition
+        from fedsim.data.partition_plot import plot_partition
         from fedsim.system.files import atomic_write
         from fedsim.system.terminal import escape_control_characters
 

@@ -19,7 +19,7 @@ from fedsim.plugins.entry_points import find_entry_points
 def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
     """Return, for each category, the scenario key that takes its names and a function that lists its members."""
     from fedsim import compression, data, models, optimizers, participation, strategies
-    from fedsim.core import client_work, personal
+    from fedsim.core import personal, training_method
     from fedsim.data import partitions
     from fedsim.metrics import config as sinks
     from fedsim.optimizers import server
@@ -37,7 +37,7 @@ def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]
         "metrics": ("task: {metrics: [...]}", metrics.get_catalog),
         "optimizers": ("client: {optimizer: ...}", optimizers.get_catalog),
         "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.get_catalog),
-        "client-work": ("client: {work: ...}", client_work.get_catalog),
+        "client-work": ("client: {work: ...}", training_method.get_catalog),
         "codecs": ("uplink: {codec: ...}", compression.catalogue),
         "processes": ("participation: {kind: ...}", participation.catalogue),
         "sinks": ("metrics: {sinks: [...]}", sinks.discover_sink_configs),

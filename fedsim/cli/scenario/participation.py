@@ -46,7 +46,7 @@ def participation(
     """
     from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.participation.devices import build_process_and_clock
-    from fedsim.participation.schedules.pictures import write_schedule_plots
+    from fedsim.participation.schedules.plots import write_schedule_plots
     from fedsim.participation.schedules.report import summarize_as_numbers
     from fedsim.participation.schedules.statistics import summarize_process
     from fedsim.scenario import load, slugify
@@ -93,7 +93,7 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     from fedsim.engine.experiment.assembly import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
-    from fedsim.participation.buffered.pictures import write_arrival_plots
+    from fedsim.participation.buffered.plots import write_arrival_plots
     from fedsim.system.terminal import escape_control_characters
 
     experiment = build_experiment(scenario)  # The durations depend on the model's size.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.study.checking import CheckReport
+    from fedsim.study.conformance import CheckReport
 
 
 def check(
@@ -31,7 +31,7 @@ def check(
     --------
     fedsim check fedstale:beta=0.3
     """
-    from fedsim.study.checking import check as run_checks
+    from fedsim.study.conformance import check as run_checks
 
     report = run_checks(plugin_ref)
     if as_json:

@@ -132,7 +132,7 @@ def compare(
     from fedsim.analysis.comparison import build_tables
     from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
-    from fedsim.analysis.tuned import TUNING_FILE as TUNING
+    from fedsim.analysis.tuning import TUNING_FILE as TUNING
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
     from fedsim.study.search.tuning import TuningRequest

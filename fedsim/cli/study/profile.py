@@ -34,8 +34,8 @@ def profile(
 
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
 
-    from fedsim.study.profiling.flame import draw_timeline
     from fedsim.study.profiling.profile import profile_run
+    from fedsim.study.profiling.timeline import draw_timeline
     from fedsim.system.terminal import escape_control_characters
 
     if out is not None:

@@ -8,11 +8,11 @@ from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.normalise import Normalization
+from fedsim.data.reading.normalization import Normalization
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,8 +15,8 @@ from fedsim.core.rng import create_generator
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.files import read_file_bytes
-from fedsim.data.reading.roles import collect_speeches
-from fedsim.data.reading.windows import WindowSplitter, encode_characters
+from fedsim.data.reading.shakespeare_roles import collect_speeches
+from fedsim.data.reading.token_windows import WindowSplitter, encode_characters
 
 
 @dataclass(frozen=True, kw_only=True)

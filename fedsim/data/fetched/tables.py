@@ -16,7 +16,7 @@ from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, hold_out_stratified, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read_file_bytes
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
 
 
 @dataclass(frozen=True, kw_only=True)

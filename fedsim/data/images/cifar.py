@@ -14,14 +14,14 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.batches import read_cifar_batch
+from fedsim.data.reading.cifar_batches import read_cifar_batch
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.sources import Source, get_catalog
 
 _PIXELS = 3 * 32 * 32

@@ -15,7 +15,7 @@ from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.normalise import Normalization
+from fedsim.data.reading.normalization import Normalization
 from fedsim.data.sources import get_catalog
 
 

@@ -15,7 +15,7 @@ from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within_clients
 from fedsim.data.reading.files import check_file_integrity
 from fedsim.data.reading.leaf import LeafUsers, list_json_files, read_users
-from fedsim.data.reading.normalise import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data
 
 _SIDE, _CLASSES = 28, 62
 _MAX_CHECKED_BYTES = 1 << 24

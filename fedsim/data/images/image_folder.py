@@ -21,7 +21,7 @@ from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.normalise import ChannelStatistics, Normalization
+from fedsim.data.reading.normalization import ChannelStatistics, Normalization
 
 log = logging.getLogger(__name__)
 

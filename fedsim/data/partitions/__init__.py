@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged import OneOf
 from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.iid import Iid

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.data.partitions import hub_partitioner
+from fedsim.data.partitions import flower_partitioner
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import PoolPartition
 from fedsim.plugins.errors import PluginError, running_user_code
@@ -29,8 +29,8 @@ PARTITION_ARGUMENTS = ("labels", "clients", "seed")
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {partition: {kind: ...}}` for a user's partition."""
     target = plugin_ref.target
-    if hub_partitioner.is_partitioner(target):
-        return hub_partitioner.build_config_class(extension_point, plugin_ref)
+    if flower_partitioner.is_partitioner(target):
+        return flower_partitioner.build_config_class(extension_point, plugin_ref)
     is_class = isinstance(target, type)
     owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
     if not callable(owners):

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_stored_input
+from fedsim.core.config.stored_input import is_stored_input
 from fedsim.data.partitioned import (
     Features,
     Partitioned,
@@ -21,7 +21,7 @@ from fedsim.data.partitioned import (
 )
 from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.headers import ArrayHeader
+from fedsim.data.reading.npz_headers import ArrayHeader
 from fedsim.data.reading.targets import interpret_targets
 
 Array = npt.NDArray[Any]

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.accepted import is_stored_input
-from fedsim.data.reading.frames import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe
+from fedsim.core.config.stored_input import is_stored_input
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe
 from fedsim.data.reading.table_columns import format_names
 from fedsim.plugins.content_hash import (
     as_array,

@@ -16,9 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_stored_input
+from fedsim.core.config.stored_input import is_stored_input
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_imprecise_columns
-from fedsim.data.reading.frames import UNNAMED_COLUMN_PREFIX
+from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.table_file import Column, TableFile
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.tabular.cells import find_matching_columns

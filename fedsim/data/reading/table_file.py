@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.data.reading.frames import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric
+from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric
 from fedsim.tabular.cells import Dialect, TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import normalize_column_name, normalize_text

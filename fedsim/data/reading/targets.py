@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.accepted import began_in_old_release
+from fedsim.core.config.stored_input import began_in_old_release
 from fedsim.core.data import TargetArray
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data.partitioned import Partitioned

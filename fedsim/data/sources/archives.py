@@ -13,7 +13,7 @@ from typing import IO
 from zipfile import ZipFile, is_zipfile
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.headers import FILE_READ_ERRORS
+from fedsim.data.reading.npz_headers import FILE_READ_ERRORS
 
 _AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
 

@@ -12,10 +12,10 @@ from fedsim.core.config.inputs import resolve_path
 from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.buffered.file import read_arrivals
 from fedsim.participation.buffered.jobs import ArrivalSchedule
-from fedsim.participation.buffered.recorded import build_listed_schedule
-from fedsim.participation.buffered.simulated import SimulatedSchedule
-from fedsim.participation.environment import ParticipationSimulator
+from fedsim.participation.buffered.recorded_schedule import build_listed_schedule
+from fedsim.participation.buffered.simulated_schedule import SimulatedSchedule
 from fedsim.participation.faults import Faults
+from fedsim.participation.simulator import ParticipationSimulator
 
 MAX_CHECKED_ARRIVALS = 20_000
 """The number of arrivals of a simulated schedule that are checked before training."""

@@ -18,8 +18,8 @@ from fedsim.core import (
     ScenarioError,
     TargetSpec,
 )
-from fedsim.core.config.accepted import began_in_old_release, is_stored_input
 from fedsim.core.config.inputs import HashedInput, require_unchanged
+from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
@@ -34,9 +34,9 @@ from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
 from fedsim.participation.devices import Devices, build_process_and_clock
-from fedsim.participation.environment import count_local_steps
 from fedsim.participation.held_out import ProcessWithoutHeldOutClients, draw_held_out_clients
-from fedsim.participation.redraw import is_independent_bernoulli, make_cohort_sampler
+from fedsim.participation.resampling import is_independent_bernoulli, make_cohort_sampler
+from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
 from fedsim.scenario.plugins import explain_error, reject_edited_plugins

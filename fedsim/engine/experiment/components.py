@@ -35,12 +35,12 @@ from fedsim.core import (
     TargetSpec,
     Task,
 )
-from fedsim.core.client_work import BuiltInTraining
 from fedsim.core.clusters import ClusterRule
 from fedsim.core.config.inputs import HashedInput, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_project
 from fedsim.core.sums import DELTA
+from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import QuadraticData
 from fedsim.engine.experiment import uplink as compression
 from fedsim.engine.experiment.arrivals import build_arrival_schedule
@@ -48,19 +48,19 @@ from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.environment import BufferedParticipationSimulator
 from fedsim.participation.buffered.jobs import ArrivalSchedule
+from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
 from fedsim.participation.clock import VirtualClock
-from fedsim.participation.environment import ParticipationSimulator, count_local_steps
+from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.scenario import Scenario
 from fedsim.scenario.sections import get_requested_device, is_deterministic
 from fedsim.server import privacy
+from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
 from fedsim.server.clusters import ClusterStrategy
-from fedsim.server.coordinator import ServerStrategy
+from fedsim.server.flower_builtin import FlowerBuiltinStrategy
 from fedsim.server.gossip import GossipStrategy
 from fedsim.server.probe import BiasVarianceProbe
-from fedsim.server.stock import FlowerBuiltinStrategy
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.stock import StockFlowerStrategy
@@ -276,7 +276,7 @@ class Experiment:
         """The user's own local training code (a class or a Flower app), or None for the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
-            from fedsim.backends.flower.app_work import ClientAppTraining
+            from fedsim.backends.flower.app_training import ClientAppTraining
 
             project = read_project(resolve_path(client.app, scenario.folder).absolute())
             return ClientAppTraining.from_scenario(project, client.run_config, client.train_config)

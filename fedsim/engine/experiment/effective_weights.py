@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
 from fedsim.core.coefficients import compute_coefficients
 from fedsim.core.sums import Vector, create_zero_sums
-from fedsim.strategies.rates import Rates, compute_rescaling_factors
+from fedsim.strategies.lr_rescaling import Rates, compute_rescaling_factors
 
 
 def predict_effective_weights(

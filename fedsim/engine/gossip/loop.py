@@ -16,8 +16,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.backends.grid import CollectedReplies
 from fedsim.core.contracts import Parameters
-from fedsim.engine.gossip.measure import compute_evaluation_metrics, compute_gossip_metrics
-from fedsim.engine.round.rounds import CompletedRound, RoundLoop
+from fedsim.engine.gossip.metrics import compute_evaluation_metrics, compute_gossip_metrics
+from fedsim.engine.round.loop import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState

@@ -19,14 +19,14 @@ from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
-from fedsim.engine.round.measure import RunTotals, compute_round_metrics, compute_traffic
-from fedsim.engine.round.rounds import CompletedRound, RoundLoop
+from fedsim.engine.round.loop import CompletedRound, RoundLoop
+from fedsim.engine.round.metrics import RunTotals, compute_round_metrics, compute_traffic
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
-from fedsim.participation.buffered.environment import BufferedParticipationSimulator
+from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server import privacy
-from fedsim.server.coordinator import RoundResult, ServerState, ServerStrategy
+from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.probe import BiasVarianceProbe
 from fedsim.server.strategy import RuleStrategy
 

@@ -3,7 +3,7 @@
     <checkpoint.path>/
         <run id>/round-00000020/
             run.zip       the scenario, the run's metadata, its metrics so far, and an index of its input files
-            ...           the checkpoint itself; see `fedsim.engine.checkpoint.local`
+            ...           the checkpoint itself; see `fedsim.engine.checkpoint.storage`
         inputs/<sha256>   data files and custom code, stored once for all runs
 
 The manifest does not list `run.zip`, because a manifest describes only the state that a replay must reproduce. The
@@ -24,9 +24,9 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import FOLDER_SUFFIX, HashedInput, resolve_local_path, resolve_path
-from fedsim.engine.checkpoint.local import hash_file, list_checkpoints
+from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.engine.checkpoint.storage import hash_file, list_checkpoints
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, RunMetadata
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS

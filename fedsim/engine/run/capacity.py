@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.clients.formats import count_row_bytes
+from fedsim.clients.storage_formats import count_row_bytes
 from fedsim.core import CapacityError, PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.scenario import AutoEngine, RayEngine

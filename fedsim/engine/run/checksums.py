@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER, hash_file
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, hash_file
 from fedsim.engine.run.folder import (
     ADAPTER_FOLDER,
     BACKUP_FOLDER,

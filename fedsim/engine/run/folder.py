@@ -17,20 +17,20 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import HashedInput, describe_input_changes, rehash_inputs, resolve_path
+from fedsim.core.config.stored_input import accepting_stored_input
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.core.local_work import TUNED_KERNELS
+from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
-from fedsim.scenario.corrected import describe_numerical_fixes
-from fedsim.scenario.identity import list_compatible_hashes
+from fedsim.scenario.hashing import list_compatible_hashes
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.scenario.raw import Overrides
 from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
 from fedsim.system.portable import lock_file

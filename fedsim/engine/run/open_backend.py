@@ -14,7 +14,7 @@ from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_notice
 from fedsim.clients import gpu, numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.round.rounds import AnyRoundLoop
+from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import choose_engine
 from fedsim.engine.run.capacity import (
     CLUSTER_RAM,
@@ -29,11 +29,11 @@ from fedsim.engine.run.gpu_hosts import (
     require_device,
     suggest_gpu,
 )
-from fedsim.participation.environment import ParticipationSimulator
+from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import DEFAULT_HOSTS, get_requested_device
-from fedsim.server.coordinator import ServerStrategy
+from fedsim.server.base import ServerStrategy
 from fedsim.server.strategy import RuleStrategy
 from fedsim.system.portable import count_usable_cores
 

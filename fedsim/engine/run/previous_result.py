@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedsim.engine.checkpoint.local import CHECKPOINT_FOLDER
+from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
 from fedsim.engine.run.folder import (
     BACKUP_FOLDER,
@@ -24,8 +24,8 @@ from fedsim.engine.run.folder import (
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
-from fedsim.store.completeness import find_missing_rounds
 from fedsim.store.database import Store
+from fedsim.store.missing_rounds import find_missing_rounds
 from fedsim.system.files import atomic_folder, atomic_write
 
 log = logging.getLogger(__name__)

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import HashedInput, resolve_path
-from fedsim.engine.checkpoint.local import find_newest_checkpoint, list_checkpoints
-from fedsim.engine.checkpoint.place import check_checkpoint_path
+from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.engine.checkpoint.location import check_checkpoint_path
+from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.rounds import ignore_phase
+from fedsim.engine.round.loop import ignore_phase
 from fedsim.engine.run.checksums import has_rounds_csv_changed
 from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
@@ -44,7 +44,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.raw import Overrides
-from fedsim.store.completeness import read_round_events
+from fedsim.store.missing_rounds import read_round_events
 from fedsim.system.files import remove_temporary_files
 from fedsim.system.signals import StopSignals, get_stop_signals
 from fedsim.system.versions import read_versions

@@ -26,12 +26,12 @@ from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import find_target_warnings
-from fedsim.engine.checkpoint.local import VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
-from fedsim.engine.checkpoint.place import locate_checkpoints
+from fedsim.engine.checkpoint.location import locate_checkpoints
+from fedsim.engine.checkpoint.storage import VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.rounds import AnyRoundLoop, RunState, ignore_phase
+from fedsim.engine.round.loop import AnyRoundLoop, RunState, ignore_phase
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
@@ -77,7 +77,7 @@ from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import explain_error, find_plugins, list_unhashable_objects
 from fedsim.scenario.sections import get_requested_device, is_deterministic
-from fedsim.store.completeness import find_missing_rounds, read_round_events
+from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, SpoolOnlySink
 from fedsim.system.files import atomic_write
 from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests

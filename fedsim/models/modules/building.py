@@ -20,8 +20,8 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constant_buffers, set_training_mode
-from fedsim.models.modules.calling import add_input_output_hooks
-from fedsim.models.modules.files import load_initial_weights
+from fedsim.models.modules.input_output_hooks import add_input_output_hooks
+from fedsim.models.modules.weight_files import load_initial_weights
 from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import describe_allocation_error, find_memory_limit, is_allocation_error
 

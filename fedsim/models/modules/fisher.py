@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import jacrev, vmap
 
-from fedsim.models.modules.sharing import call_with_parameters
+from fedsim.models.modules.tied_weights import call_with_parameters
 from fedsim.task import Loss
 
 CHUNK_ELEMENTS = 1 << 22

@@ -9,7 +9,7 @@ from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
-from fedsim.models.modules.attributes import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import locate_definition

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from transformers.utils import logging as library_logging
 
 from fedsim.core import ScenarioError
-from fedsim.models.modules.frozen_memory import MIN_SHARED_TENSOR_BYTES
+from fedsim.models.modules.shared_frozen_weights import MIN_SHARED_TENSOR_BYTES
 from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import is_allocation_error
 

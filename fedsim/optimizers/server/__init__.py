@@ -11,7 +11,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.server_optimizer import Moments, ServerOptimizer, ServerStepInfo, UpdateTransform
 from fedsim.optimizers.server.adam import Adam
 from fedsim.optimizers.server.momentum import Momentum

@@ -25,7 +25,7 @@ import numpy.typing as npt
 from fedsim.core import ScenarioError
 from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.participation.buffered.jobs import DROP_REASONS, ArrivalSchedule, Job, ServerStep, hash_arrivals
-from fedsim.participation.buffered.recorded import RecordedSchedule
+from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 from fedsim.participation.schedules.file import write_arrays
 
 ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.core.contracts import Cohort, Ids
 from fedsim.participation.buffered.jobs import ArrivalSchedule, ScheduleCursor, ServerStep
-from fedsim.participation.buffered.recorded import RecordedSchedule
+from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 
 class UpcomingBuffers:

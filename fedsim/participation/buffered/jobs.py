@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple, Protocol
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Ids
-from fedsim.participation.environment import ScheduleHash
+from fedsim.participation.simulator import ScheduleHash
 
 DropReason = Literal["", "crash", "message_loss", "deadline"]
 DROP_REASONS: tuple[DropReason, ...] = ("", "crash", "message_loss", "deadline")

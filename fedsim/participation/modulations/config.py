@@ -14,7 +14,7 @@ from annotated_types import Ge, Le
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_key, draw_uniforms
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 
 UNKNOWN_PROBABILITIES_MESSAGE = (
     "needs known participation probabilities p_i, but this process has none; use sine or staircase"
@@ -111,11 +111,11 @@ class ModulatedProcess:
     @property
     def period(self) -> int | None:
         """The number of rounds after which both the process and the modulation repeat, or None if it is unknown."""
-        return rhythm.compute_common_period([rhythm.get_period(self.inner), self.modulation.period])
+        return periodicity.compute_common_period([periodicity.get_period(self.inner), self.modulation.period])
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
-        base = rhythm.get_round_probabilities(self.inner, round)
+        base = periodicity.get_round_probabilities(self.inner, round)
         return (
             None
             if base is None
@@ -132,5 +132,5 @@ class ModulatedProcess:
         if self._base_probabilities is None:
             return None
         closed_form = self.modulation.compute_mean_probabilities(self._base_probabilities)
-        independent = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
-        return closed_form if independent else rhythm.compute_mean_probabilities(self, closed_form)
+        independent = periodicity.are_periods_independent([periodicity.get_period(self.inner), self.modulation.period])
+        return closed_form if independent else periodicity.compute_mean_probabilities(self, closed_form)

@@ -12,7 +12,7 @@ from annotated_types import MinLen
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
@@ -36,11 +36,11 @@ class AllOfProcess:
     @property
     def period(self) -> int | None:
         """The number of rounds after which all combined processes repeat, or None if a period is unknown."""
-        return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
+        return periodicity.compute_common_period([periodicity.get_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
-        return _multiply_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
+        return _multiply_if_known([periodicity.get_round_probabilities(part, round) for part in self.parts])
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -49,13 +49,13 @@ class AllOfProcess:
         If periodic processes have periods that are not coprime, the rounds in which they overlap are counted instead.
         The result is None if counting would take too long.
         """
-        if rhythm.are_periods_independent([rhythm.get_period(part) for part in self.parts]):
+        if periodicity.are_periods_independent([periodicity.get_period(part) for part in self.parts]):
             return _multiply_if_known([part.probabilities for part in self.parts])
-        varying = tuple(part for part in self.parts if rhythm.get_period(part) != 1)
+        varying = tuple(part for part in self.parts if periodicity.get_period(part) != 1)
         closed_form = _multiply_if_known([part.probabilities for part in varying])
-        constant = [part.probabilities for part in self.parts if rhythm.get_period(part) == 1]
+        constant = [part.probabilities for part in self.parts if periodicity.get_period(part) == 1]
         return _multiply_if_known(
-            [rhythm.compute_mean_probabilities(AllOfProcess(self.num_clients, varying), closed_form), *constant]
+            [periodicity.compute_mean_probabilities(AllOfProcess(self.num_clients, varying), closed_form), *constant]
         )
 
 

@@ -13,7 +13,7 @@ from annotated_types import Ge, Le
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import (
     Probabilities,
@@ -49,7 +49,7 @@ class CyclicProcess:
 
     def expected(self, round: int) -> Vector:
         """Return each client's participation probability in one round: 1 if it is available, and 0 otherwise."""
-        return rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
+        return periodicity.cohort_to_probabilities(self.cohort(round), self.num_clients)
 
     @property
     def probabilities(self) -> Vector:

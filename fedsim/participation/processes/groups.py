@@ -12,7 +12,7 @@ from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
@@ -72,12 +72,12 @@ class GroupsProcess:
     @property
     def period(self) -> int | None:
         """The number of rounds after which all groups repeat. None if unknown, or if a group joins late or leaves."""
-        periods = [rhythm.get_period(part) for part in self.parts]
-        return rhythm.compute_common_period(periods) if self._is_permanent else None
+        periods = [periodicity.get_period(part) for part in self.parts]
+        return periodicity.compute_common_period(periods) if self._is_permanent else None
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown for a group."""
-        return _concatenate_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
+        return _concatenate_if_known([periodicity.get_round_probabilities(part, round) for part in self.parts])
 
     @property
     def probabilities(self) -> Vector | None:

@@ -13,7 +13,7 @@ from annotated_types import Ge, Le
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_key
-from fedsim.participation import rhythm
+from fedsim.participation import periodicity
 from fedsim.participation.config import Participation, build_child_environment, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
@@ -79,7 +79,7 @@ class SeparationProcess:
         if isinstance(self.inner, FullProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
-        return 1 if rhythm.get_period(self.inner) == 1 and may_stay_away else None
+        return 1 if periodicity.get_period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown.
@@ -88,7 +88,9 @@ class SeparationProcess:
         """
         if self.period == 1:
             return self.probabilities
-        return None if self.period is None else rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
+        return (
+            None if self.period is None else periodicity.cohort_to_probabilities(self.cohort(round), self.num_clients)
+        )
 
     @cached_property
     def probabilities(self) -> Vector | None:

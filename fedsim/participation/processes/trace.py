@@ -11,7 +11,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.plain import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation

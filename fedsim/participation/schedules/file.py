@@ -29,7 +29,7 @@ from fedsim.core import ParticipationProcess, ScenarioError
 from fedsim.core.config.inputs import FileSignature, read_signature
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.participation.environment import ScheduleHash, pack_cohort_bits
+from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY_SUFFIX, reporting_disk_errors, sync_folder
 
 SCHEDULE_FORMAT = VersionedFormat("schedule")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.client_work import BuiltInTraining
+from fedsim.core.training_method import BuiltInTraining
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.scenario.sections import EvaluationConfig

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.core import LocalTrainingConfig
+from fedsim.models.initialization import WeightsFile
 from fedsim.models.lora import find_lora
-from fedsim.models.starting import WeightsFile
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 METHOD_KEY = ("model", "lora", "method")

@@ -8,7 +8,7 @@ from fedsim.core import EnvironmentInfo
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.redraw import is_independent_bernoulli
+from fedsim.participation.resampling import is_independent_bernoulli
 from fedsim.participation.select import ClientSelection
 from fedsim.scenario.checks.consistency import run_config_check
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.scenario.check import INVALID, ValidationContext, validate_config
 from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, to_plain_value
 from fedsim.scenario.types import get_config_keys
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_config
 
 Count = Annotated[int, Ge(1)]
 

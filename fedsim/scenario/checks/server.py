@@ -9,8 +9,8 @@ from fedsim.models.lora import find_lora
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
-from fedsim.scenario.checks.absence import explain_no_updates
 from fedsim.scenario.checks.consistency import run_config_check
+from fedsim.scenario.checks.no_participants import explain_no_updates
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 BUFFERED_TRIGGER = "server.kind=buffered"

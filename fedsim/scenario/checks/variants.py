@@ -13,7 +13,6 @@ from difflib import get_close_matches
 from typing import Any
 
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.check import ValidationContext
 from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.tree import (
     ListNode,
@@ -26,6 +25,7 @@ from fedsim.scenario.tree import (
     to_plain_value,
 )
 from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
+from fedsim.scenario.validation import ValidationContext
 
 FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",

@@ -35,7 +35,7 @@ from fedsim.study.batch import (
 )
 from fedsim.study.cluster.connection import connected_to_cluster
 from fedsim.study.cluster.file_transfer import SharedInputs, install_run_folder, pack_folder
-from fedsim.study.cluster.share import FinishedRun, RemoteTask, run_remote_task
+from fedsim.study.cluster.remote_task import FinishedRun, RemoteTask, run_remote_task
 from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunGrouping, group_runs_for_batching
 from fedsim.system.signals import StopSignals
 

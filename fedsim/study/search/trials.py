@@ -21,7 +21,7 @@ from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.searches import ParsedSearch, SearchRange
 from fedsim.study.axes import accepts_value
-from fedsim.study.search.goals import check_metric_is_reported, remove_stop_target
+from fedsim.study.search.objective import check_metric_is_reported, remove_stop_target
 
 if TYPE_CHECKING:
     import optuna

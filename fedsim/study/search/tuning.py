@@ -21,7 +21,7 @@ from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.per_client import get_global_model_metric
 from fedsim.analysis.tables import format_settings
-from fedsim.analysis.tuned import Tuning, TuningResult
+from fedsim.analysis.tuning import Tuning, TuningResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import replace_key_aliases, resolve_field_name
 from fedsim.metrics.registry import MAIN_METRICS, check_rankable
@@ -30,7 +30,7 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.types import get_config_keys
 from fedsim.study.batch import PlannedRun, split_finished_runs
-from fedsim.study.search.goals import remove_stop_target
+from fedsim.study.search.objective import remove_stop_target
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
 from fedsim.task.loss import OutputKind
-from fedsim.task.losses.numbers import ElementwiseLoss
+from fedsim.task.losses.elementwise import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from annotated_types import Gt
 
-from fedsim.task.losses.numbers import ElementwiseLoss
+from fedsim.task.losses.elementwise import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor

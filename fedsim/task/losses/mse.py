@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.task.losses.numbers import ElementwiseLoss
+from fedsim.task.losses.elementwise import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor

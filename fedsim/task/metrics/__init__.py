@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 
 configured_metrics: dict[str, Any] = {}
 """The metrics of all tasks that were created in this process, by name. A later metric replaces an earlier one of the

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from fedsim.core.config.catalogue import discover_config_classes
+from fedsim.core.config.catalog import discover_config_classes
 from fedsim.models.lora.methods.base import LoraMethod
 
 __all__ = ["LoraMethod", "get_catalog"]

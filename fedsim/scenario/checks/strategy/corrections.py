@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import QuadraticProblem, simulate
+from fedsim.conformance.simulator import QuadraticProblem, simulate
 from fedsim.core import Correction, FedsimError, LocalTrainingConfig, Rule
 from fedsim.core.contracts import CorrectionContext
 from fedsim.participation import Participation

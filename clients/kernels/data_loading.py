@@ -1,0 +1,308 @@
+"""Load the clients' training batches as tensors on the training device.
+
+Examples are gathered in main memory, or from a copy of the dataset on the GPU.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from math import prod
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.batches import Batches
+from fedsim.clients.device_arrays import get_gpu_tensor, upload_to_gpu
+from fedsim.clients.kernels.prefetch import prefetch_batches
+from fedsim.core import CapacityError, ClientData, Examples
+from fedsim.core.contracts import Ids
+from fedsim.data import Partitioned
+from fedsim.data.lazy import ALIGNMENT, LazyData
+from fedsim.data.seeded_client_data import SeededClientData
+
+_DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
+
+
+def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
+    """Copy a float32, int64 or uint8 array into a new tensor on the device.
+
+    The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
+    array from a message may have any address. The array may already be on the GPU (`DeviceArray`).
+    """
+    if (tensor := get_gpu_tensor(array)) is not None:
+        return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
+    if device.type != "cpu":
+        return upload_to_gpu(array, device)
+    if array.flags.carray:
+        return torch.from_numpy(array).clone()
+    host = torch.empty(array.shape, dtype=_DTYPES[array.dtype])
+    np.copyto(host.numpy(), array)
+    return host
+
+
+def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
+    """Return an array as a tensor that must not be modified. It is copied only if it is not on the device yet."""
+    if (tensor := get_gpu_tensor(array)) is not None:
+        return tensor.to(device)
+    if device.type != "cpu":
+        return copy_to_tensor(array, device)
+    if array.flags.writeable:
+        return torch.from_numpy(array)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns that it could write to a read-only array
+        return torch.from_numpy(array)
+
+
+class ReusableMatrix:
+    """A float32 buffer with `width` columns and one row per client. It is reused between rounds and grows as needed."""
+
+    def __init__(self, width: int, device: torch.device) -> None:
+        self._width = width
+        self._device = device
+        self._rows = torch.empty((0, width), device=device)
+
+    def get_rows(self, count: int) -> Tensor:
+        """Return a view of the buffer's first `count` rows. They may still hold values from an earlier use."""
+        if count > len(self._rows):
+            self._rows = torch.empty((count, self._width), device=self._device)
+        return self._rows[:count]
+
+
+class ExampleSource(Protocol):
+    """Provides the clients' examples as tensors on the device. Each call returns newly allocated tensors."""
+
+    @property
+    def example_counts(self) -> npt.NDArray[np.int64]:
+        """The number of training examples of each client."""
+
+    @property
+    def example_bytes(self) -> int:
+        """The size in bytes of one example's features as float32."""
+
+    @property
+    def black_pixel(self) -> Tensor | None:
+        """The value of a black pixel in each channel after normalization, or None if images are not normalized."""
+
+    @property
+    def dataset_key(self) -> Any:
+        """A hashable value that identifies the dataset. Sources that read the same data have the same key."""
+
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+        """Return the features and targets of some clients' examples, each with the leading axes (clients, examples).
+
+        `positions` has one row per client, with indices into that client's examples.
+        """
+
+
+_DEVICE_DATASETS: WeakValueDictionary[tuple[int, torch.device], ExampleSource] = WeakValueDictionary()
+"""The device copies of datasets, by dataset and device. All trainers and runs of a process share them."""
+
+
+def create_example_source(data: ClientData, device: torch.device) -> ExampleSource:
+    """Return an object that supplies a dataset's examples as tensors on `device`.
+
+    An in-memory dataset is copied to the device once. Any other dataset is read batch by batch.
+
+    Raises
+    ------
+    CapacityError : the dataset does not fit on the GPU.
+    """
+    if not isinstance(data, Partitioned) or isinstance(data, LazyData):
+        return GatheringSource(data, device)
+    try:
+        return _DEVICE_DATASETS.get((id(data), device)) or _DEVICE_DATASETS.setdefault(
+            (id(data), device), DeviceResidentSource(data, device)
+        )
+    except torch.OutOfMemoryError as error:
+        raise CapacityError(f"the data ({data.nbytes} bytes) does not fit on {device}") from error
+
+
+class GatheringSource:
+    """Supplies training examples by reading them from the dataset on the CPU and copying each batch to the device."""
+
+    def __init__(self, data: ClientData, device: torch.device) -> None:
+        self._data, self._device = data, device
+        self.seeded_data = data if isinstance(data, SeededClientData | LazyData) else None
+        """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
+        self.black_pixel: Tensor | None = None
+        if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
+            self.black_pixel = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
+        self.dataset_key = id(data)
+        self.example_counts = data.num_examples
+        self.example_bytes = 4 * prod(data.input_shape)
+
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+        """Read the examples (x, y) at `positions`, which has one row per client, and copy them to the device."""
+        return self.to_tensors(self._data.rows(clients, positions))
+
+    def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
+        """Convert examples to tensors (x, y) on the device. On a CPU, freshly read lazy features are not copied."""
+        if isinstance(self._data, LazyData) and self._device.type == "cpu" and examples.x.ctypes.data % ALIGNMENT == 0:
+            return torch.from_numpy(examples.x), copy_to_tensor(examples.y, self._device)
+        return copy_to_tensor(examples.x, self._device), copy_to_tensor(examples.y, self._device)
+
+
+class DeviceResidentSource:
+    """Supplies training examples from a copy of the whole dataset on the GPU. On a CPU, the dataset is not copied.
+
+    The results are bitwise identical to those of `GatheringSource`.
+    """
+
+    def __init__(self, data: Partitioned, device: torch.device) -> None:
+        self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
+        self._x, self._y = as_readonly_tensor(data.x, device), as_readonly_tensor(data.y, device)
+        self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
+        self._statistics, self.black_pixel = None, None
+        if data.mean is not None and data.std is not None:
+            self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
+            self.black_pixel = -self._statistics[0] / self._statistics[1]
+        self.dataset_key = id(data)
+        self._device = device
+        self.example_counts = data.num_examples
+        self.example_bytes = 4 * prod(data.input_shape)
+
+    def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
+        """Return the examples (x, y) at `positions`, which has one row per client, from the dataset on the device."""
+        starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
+        indices = np.minimum(positions + starts[:, None], last[:, None])
+        index = as_readonly_tensor(self._order[indices].reshape(-1), self._device)
+        x = self._x.index_select(0, index).view(*positions.shape, *self._x.shape[1:])  # (C, B, *input_shape)
+        y = self._y.index_select(0, index).view(*positions.shape, *self._y.shape[1:])
+        if x.dtype == torch.int64:  # tokens
+            return x, y
+        # Use the same operations as `Partitioned.rows`, so that the rounding is the same.
+        x = x.float() if self._divisor == 1.0 else x.float().div_(self._divisor)
+        if self._statistics is None:
+            return x, y
+        mean, std = self._statistics
+        return x.sub_(mean).div_(std), y
+
+
+_GATHER_BYTES = 1 << 22
+"""The bytes of features to gather in one call: enough to make calls rare, and few enough to stay in the cache."""
+
+
+@dataclass(frozen=True)
+class StepBatch:
+    """The mini-batches of one local step, for all clients of a batched group that are still training.
+
+    Attributes
+    ----------
+    x : the features, (clients, batch, *input_shape).
+    y : the targets, (clients, batch, *target_shape).
+    example_weights : (clients, batch), 1 / batch size for a real example and 0 for padding. It has a single row if all
+        clients have the same batch sizes.
+    """
+
+    x: Tensor
+    y: Tensor
+    example_weights: Tensor
+
+
+def iterate_lane_steps(
+    source: ExampleSource, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
+) -> Iterator[StepBatch]:
+    """Yield the mini-batches of each local step for clients that train together.
+
+    The clients must be sorted by their number of steps, in descending order.
+    """
+    # If all clients have the same batch sizes, the table of sizes has a single row.
+    batch_sizes, clients_per_row = batches.batch_sizes, len(clients) if batches.batch_sizes.is_uniform else 1
+    padded_size = batches.positions.shape[2]
+    parts = _split_steps(source, len(batch_sizes.active_counts), len(clients) * padded_size)
+    training = [slice(0, batch_sizes.active_counts[part.start] * clients_per_row) for part in parts]
+    blocks = [_BatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
+    for part, (x, y) in zip(parts, _load_blocks(source, blocks, batches, augment), strict=True):
+        first, active = part.start, batch_sizes.active_counts[part]
+        scale = copy_to_tensor(batch_sizes.example_weights[: active[0], part], device)
+        for k, count in enumerate(active):
+            rows, width = count * clients_per_row, batch_sizes.max_sizes[first + k]
+            columns = slice(
+                k * padded_size, k * padded_size + width
+            )  # x is (A, K * B, ...); these are the columns of step k.
+            yield StepBatch(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
+
+
+def iterate_client_batches(
+    source: ExampleSource, client: Ids, batches: Batches, row: int, augment: RoundAugmenter | None = None
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the mini-batches (x, y) of one client. `row` is the client's row in `batches`, and `client` holds its ID.
+
+    Each batch is a new allocation, so that its memory alignment does not depend on the previous clients.
+    """
+    sizes = batches.batch_sizes.get_client_sizes(row)
+    padded_size = batches.positions.shape[2]
+    blocks = [_BatchBlock(client, slice(row, row + 1), part) for part in _split_steps(source, len(sizes), padded_size)]
+    for block, (x, y) in zip(blocks, _load_blocks(source, blocks, batches, augment), strict=True):
+        for k, size in enumerate(sizes[block.steps]):
+            rows = slice(k * padded_size, k * padded_size + size)
+            # A lazy batch is already a new allocation, and large images are slow to copy.
+            is_fresh = _is_lazy(source) and x.shape[1] == size and augment is None
+            yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
+
+
+def has_random_examples(source: ExampleSource) -> bool:
+    """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
+    return isinstance(source, GatheringSource) and source.seeded_data is not None
+
+
+class _BatchBlock(NamedTuple):
+    """The mini-batches that are loaded in one call: a range of local `steps`, for the `clients` in some `rows`."""
+
+    clients: Ids
+    rows: slice
+    steps: slice
+
+
+def _is_lazy(source: ExampleSource) -> bool:
+    return isinstance(source, GatheringSource) and isinstance(source.seeded_data, LazyData)
+
+
+def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
+    """Divide a round's local steps into ranges whose batches are loaded in one call. Lazy data load step by step."""
+    chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
+    return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
+
+
+def _load_blocks(
+    source: ExampleSource, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Load and augment the examples of each block of clients and steps, as tensors (clients, examples, ...)."""
+    if isinstance(source, GatheringSource) and source.seeded_data is not None:
+        loaded = map(source.to_tensors, _read_seeded_examples(source.seeded_data, blocks, batches))
+    else:
+        loaded = map(partial(_gather_rows, source, batches), blocks)
+    for (clients, rows, part), (x, y) in zip(blocks, loaded, strict=True):
+        if augment is None:
+            yield x, y
+        else:
+            positions = batches.positions[rows, part]
+            images = x.view(*positions.shape, *x.shape[2:])
+            yield augment.apply(images, clients, part.start, positions, source.black_pixel).view(x.shape), y
+
+
+def _gather_rows(source: ExampleSource, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
+    return source.gather_examples(
+        block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1)
+    )
+
+
+def _read_seeded_examples(
+    data: SeededClientData | LazyData, blocks: list[_BatchBlock], batches: Batches
+) -> Iterator[Examples]:
+    def read(number: int) -> Examples:
+        clients, rows, part = blocks[number]
+        sizes = batches.batch_sizes.select_clients(np.arange(rows.start, rows.stop))[:, part]
+        return data.batches(clients, batches.positions[rows, part], sizes, batches.round, part.start)
+
+    if isinstance(data, LazyData):
+        return prefetch_batches(read, len(blocks), data.features.reader)
+    return map(read, range(len(blocks)))

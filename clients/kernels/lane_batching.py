@@ -1,0 +1,499 @@
+"""Join several small groups of clients (lanes) into one batch, with the same results as if each trained separately.
+
+A lane is a group of one node's clients that train together. The joined lanes may belong to different nodes or runs.
+
+A client's result depends on its lane in only two ways: the size to which each step's batches are padded, and which
+examples fall into the SIMD remainder of the softmax. Lanes with the same padding and the same step settings can be
+joined. Products and sums round the same way for any number of clients, and the `stack` kernel handles the remainders.
+
+On a CPU, the results are therefore bitwise identical. On a GPU they can differ in rounding, because cuBLAS chooses its
+algorithm by the number of matrices in a batch. GPU lanes are joined only with `engine.deterministic: false`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import accumulate, groupby, pairwise
+from time import perf_counter
+from typing import NamedTuple, cast
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from fedsim.clients.batches import Batches, BatchSizes, draw_batches
+from fedsim.clients.device_arrays import as_array, as_tensor
+from fedsim.clients.kernels.base import Kernel, LaneResult
+from fedsim.clients.kernels.data_loading import StepBatch, as_readonly_tensor, has_random_examples
+from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.clients.kernels.stacked_mlp import MlpStepper, MultiLaneCrossEntropy, detect_simd_width, find_simd_remainder
+from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.core import Layout
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
+from fedsim.core.contracts import Ids, Parameters
+from fedsim.privacy.clipping import clip_update_norms
+from fedsim.task.losses.cross_entropy import CrossEntropy
+
+MAX_PENDING_UPDATE_BYTES = 64 << 20
+"""On a CPU, the maximum total size of the client updates that are computed before they are summed."""
+Integers = npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True, eq=False)
+class Lane:
+    """A group of clients that are to train together in one round, with everything that their training needs.
+
+    Attributes
+    ----------
+    kernel : the implementation of local training.
+    params : the flat starting model of all clients, or one row per client.
+    capacity : the maximum number of clients that may train together.
+    build_adjustments : returns the strategy's changes to local training, such as a drift correction, for some clients.
+    clip_norm : the norm to which each client's update is clipped, or None.
+    """
+
+    kernel: Kernel
+    params: Parameters
+    clients: Ids
+    round: int
+    capacity: int
+    build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None
+    clip_norm: float | None = None
+
+    @property
+    def adjustments(self) -> TrainingAdjustments:
+        """The strategy's changes to the local training of these clients, such as a drift correction."""
+        return NO_ADJUSTMENTS if self.build_adjustments is None else self.build_adjustments(self.clients)
+
+    def train_separately(self, given: TrainingAdjustments) -> LaneResult:
+        """Train this group of clients on its own, without joining it with other groups, and return the updates."""
+        if given.start is None:
+            return self.kernel.train(self.params, self.clients, self.round, adjustments=given)
+        return self.rebase_updates(self.kernel.train(given.start, self.clients, self.round, adjustments=given), given)
+
+    def rebase_updates(self, result: LaneResult, given: TrainingAdjustments) -> LaneResult:
+        """Make the updates of clients that started from their own models relative to the global model, in place.
+
+        Nothing changes if the strategy asks for updates that are relative to each client's starting point.
+        """
+        if given.start is not None and not given.delta_from_start:
+            result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
+        return result
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the group already has the maximum number of clients that may train together."""
+        return len(self.clients) >= self.capacity
+
+
+class CompositeKernel(ABC):
+    """Local training that consists of several phases, each run by an ordinary kernel, as in personalization methods.
+
+    Groups of clients can be joined into one batch if their kernels have the same `batching_key`.
+    """
+
+    batching_key: object
+
+    @abstractmethod
+    def train_together(
+        self, lanes: Sequence[Lane], adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
+    ) -> list[LaneResult]:
+        """Train several groups of clients (lanes) at once, with results bitwise identical to training each alone.
+
+        `adjustments` holds the strategy's changes to local training for each lane.
+        """
+
+
+@dataclass(frozen=True, eq=False)
+class LaneSplitter:
+    """Splits clients into groups (lanes) of at most `capacity` clients that train together with `kernel`.
+
+    `clip_norm` is the norm to which each client's update is clipped, or None.
+    """
+
+    kernel: Kernel
+    capacity: int
+    clip_norm: float | None = None
+
+    def split_into_lanes(
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None,
+    ) -> list[Lane]:
+        """Split clients, sorted by ID, into groups that train together. All of them start from the model `params`."""
+        return [
+            Lane(
+                self.kernel,
+                params,
+                clients[first : first + self.capacity],
+                round,
+                self.capacity,
+                build_adjustments,
+                self.clip_norm,
+            )
+            for first in range(0, len(clients), self.capacity)
+        ]
+
+
+class LaneBatcher:
+    """Trains several small groups of clients (lanes) in one batch, and reuses its buffers between rounds."""
+
+    def __init__(self) -> None:
+        self._pool = np.empty((0, 0), np.float32)
+        self._shared_kernels: dict[tuple[Layout, StepSettings], LaneKernel] = {}
+
+    def train(self, lanes: Sequence[Lane]) -> LaneResults:
+        """Return the training results of several groups of clients. Each group trains when its result is first read."""
+        return LaneResults(self, lanes)
+
+    def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
+        """Return a cached training kernel with the same model layout and settings, to reuse its buffers."""
+        return self._shared_kernels.setdefault((kernel.layout, kernel.step_settings), kernel)
+
+    def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
+        """Return a reusable array (rows, size) for clients' updates.
+
+        The array from the previous call becomes invalid.
+        """
+        if self._pool.size < rows * size or as_tensor(self._pool).device.type != device.type:
+            self._pool = as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
+        return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
+
+
+class LaneResults:
+    """The training results of several groups of clients (lanes), which are computed when they are first read.
+
+    Read them in order. Reading one result may overwrite the earlier ones.
+    """
+
+    def __init__(self, batcher: LaneBatcher, lanes: Sequence[Lane]) -> None:
+        self._batcher, self._lanes = batcher, lanes
+        self._ready: dict[int, LaneResult | Exception] = {}
+        self._lane_seconds: dict[int, float] = {}
+        self.seconds = 0.0
+        """The time spent on training so far."""
+
+    def get_training_seconds(self, numbers: range) -> float:
+        """Return the seconds spent training the given groups of clients.
+
+        Joined groups split their time by client count.
+        """
+        return sum(self._lane_seconds.get(number, 0.0) for number in numbers)
+
+    def iterate_lanes(self, numbers: range) -> Iterator[LaneResult]:
+        """Yield the training result of each given group of clients, or raise the error from a group's training."""
+        for number in numbers:
+            if number not in self._ready:
+                began = perf_counter()
+                self._ready = self._train_next_lanes(number)  # This may overwrite the results of earlier lanes.
+                self._record_seconds(perf_counter() - began)
+            result = self._ready.pop(number)
+            if isinstance(result, Exception):
+                raise result
+            clip_norm = self._lanes[number].clip_norm
+            if clip_norm is not None:
+                clip_update_norms(result.deltas, clip_norm)
+            yield result
+
+    def _record_seconds(self, seconds: float) -> None:
+        self.seconds += seconds
+        clients = sum(len(self._lanes[number].clients) for number in self._ready)
+        self._lane_seconds |= {n: seconds * len(self._lanes[n].clients) / max(1, clients) for n in self._ready}
+
+    def _train_next_lanes(self, first: int) -> dict[int, LaneResult | Exception]:
+        """Train the client group (lane) number `first`, joined with as many of the following ones as memory allows."""
+        lane = self._lanes[first]
+        if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
+            return self._train_composite(first, lane.kernel)
+        numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_joinable_lanes(first)
+        if len(numbers) < 2:
+            return {first: lane.train_separately(lane.adjustments)}
+        results = train_joined_lanes([self._lanes[number] for number in numbers], self._batcher)
+        return dict(zip(numbers, results, strict=True))
+
+    def _find_joinable_lanes(self, first: int) -> list[int]:
+        """Return the numbers of the consecutive client groups (lanes), from `first` on, that can train in one batch."""
+        lane = self._lanes[first]
+        size, rows, numbers = len(lane.params), 0, []
+        max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
+        for number in range(first, len(self._lanes)):
+            lane = self._lanes[number]
+            rows += len(lane.clients)
+            # Results are read in order, so the search ends at the first lane that cannot be joined.
+            if len(lane.params) != size or rows > max_clients or lane.is_full or not can_join_lanes(lane.kernel):
+                break
+            numbers.append(number)
+        return numbers
+
+    def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
+        """Train the personalized client group (lane) number `first`, joined with later ones of the same method."""
+        lead, lanes, rows = self._lanes[first], [], 0
+        for lane in self._lanes[first:]:
+            rows += len(lane.clients)
+            related = isinstance(lane.kernel, CompositeKernel) and lane.kernel.batching_key is kernel.batching_key
+            if not related or lane.round != lead.round or rows > lead.capacity:
+                break
+            lanes.append(lane)
+        if len(lanes) > 1:
+            # After an error the lanes train alone, so that it is raised for the lane that has caused it.
+            with suppress(Exception):
+                adjustments = [lane.adjustments for lane in lanes]
+                results = kernel.train_together(lanes, adjustments, self._batcher)
+                return dict(enumerate(map(Lane.rebase_updates, lanes, results, adjustments), first))
+        return {first: lead.train_separately(lead.adjustments)}
+
+
+def can_join_lanes(kernel: Kernel) -> bool:
+    """Return whether groups of clients that use `kernel` can be joined into one batch without changing their results.
+
+    This needs a multilayer perceptron, SGD and the cross-entropy loss.
+    """
+    return (
+        isinstance(kernel, LaneKernel)
+        and isinstance(kernel.stepper, MlpStepper)
+        and type(kernel.stepper.loss) is CrossEntropy
+        and kernel.step_settings.is_heavy_ball
+        # Random draws are seeded by the client's id, and a joined batch knows only row numbers.
+        and not kernel.work.augment
+        and not has_random_examples(kernel.source)
+        and (
+            detect_simd_width() is not None
+            if kernel.device.type == "cpu"
+            else not torch.are_deterministic_algorithms_enabled()
+        )
+    )
+
+
+def _get_lane_device(lane: Lane) -> torch.device:
+    """Return the device on which a group of clients trains. Its kernel must be a `LaneKernel`."""
+    return cast("LaneKernel", lane.kernel).device
+
+
+class _SampledLane(NamedTuple):
+    """A group of clients (a lane) whose mini-batches have been drawn.
+
+    `rows` are its clients' rows in `batches`, and `widths` holds its padded batch size in each local step.
+    """
+
+    number: int
+    lane: Lane
+    kernel: LaneKernel
+    batches: Batches
+    rows: Integers
+    widths: tuple[int, ...]
+    given: TrainingAdjustments
+
+
+def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResult | Exception]:
+    """Train several groups of clients (lanes), and join compatible groups into one batch for speed.
+
+    All groups must have the same model size. Return each group's result or exception, in the order of `lanes`.
+    """
+    pool = batcher.get_output_buffer(
+        sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _get_lane_device(lanes[0])
+    )
+    results: dict[int, LaneResult | Exception] = {}
+    by_lane: dict[int, TrainingAdjustments] = {}
+    for number, lane in enumerate(lanes):
+        try:
+            lane_adjustments = lane.adjustments
+            if (
+                lane_adjustments.start is None
+                and lane_adjustments.completed_rounds is None
+                and lane_adjustments.adaptive_lr is None
+                and lane_adjustments.on_step is None
+            ):
+                by_lane[number] = lane_adjustments
+                continue
+            # A joined batch supports no per-client starting models, carried batches, adaptive rates or hooks.
+            result = lane.train_separately(lane_adjustments)
+        except Exception as error:  # The error is raised when this lane's result is read.
+            results[number] = error
+            continue
+        rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
+        np.copyto(rows, result.deltas)
+        results[number] = replace(result, deltas=rows)
+    for group in _group_batchable_lanes(_draw_lane_batches(lanes, by_lane)):
+        for part in _split_by_capacity(group):
+            count = sum(len(sampled.rows) for sampled in part)
+            try:
+                results |= _train_as_one_batch(batcher.get_shared_kernel(part[0].kernel), part, pool[:count])
+            except Exception as error:
+                results |= {sampled.number: error for sampled in part}
+            pool = pool[count:]
+    return [results[number] for number in range(len(lanes))]
+
+
+def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
+    """Group the lanes (sets of clients) that can train in one batch: those with the same shapes and step settings."""
+    kinds: dict[Hashable, dict[Hashable, list[_SampledLane]]] = {}
+    # The lanes of one run are adjacent, so the expensive key is hashed once per run.
+    for (kernel, round, _), (first, *others) in groupby(
+        drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.given))
+    ):
+        kind = kinds.setdefault(
+            (kernel.layout, kernel.update.for_round(round, first.given), first.given.shift is None), {}
+        )
+        for sampled in (first, *others):
+            kind.setdefault((sampled.lane.capacity, sampled.widths), []).append(sampled)
+    return [group for kind in kinds.values() for group in kind.values()]
+
+
+def _split_by_capacity(group: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
+    """Split compatible groups of clients into batches, each with at most as many clients as may train together."""
+    parts: list[list[_SampledLane]] = [[]]
+    rows = 0
+    for sampled in group:
+        rows += len(sampled.rows)
+        if parts[-1] and rows > sampled.lane.capacity:
+            parts.append([])
+            rows = len(sampled.rows)
+        parts[-1].append(sampled)
+    return parts
+
+
+def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdjustments]) -> list[_SampledLane]:
+    """Draw the mini-batches of several groups of clients. Runs with the same data, seed and round share one draw."""
+    groups: dict[Hashable, list[int]] = {}
+    # `can_join_lanes` accepts no other kernel.
+    kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in by_lane}
+    for (kernel, round), numbers in groupby(by_lane, lambda number: (kernels[number], lanes[number].round)):
+        groups.setdefault((kernel.source.dataset_key, kernel.sampling_settings, kernel.seed, round), []).extend(numbers)
+    sampled_lanes = []
+    for group in groups.values():
+        kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
+        ids, ends = np.concatenate(clients), [0, *accumulate(map(len, clients))]
+        rows = np.arange(len(ids))
+        if kernels[group[-1]] is not kernel:  # The lanes belong to several runs.
+            ids, rows = np.unique(ids, return_inverse=True)
+        batches = draw_batches(kernel.work, kernel.seed, lanes[group[0]].round, ids, kernel.source.example_counts[ids])
+        batch_sizes = batches.batch_sizes
+        widths = (
+            [batch_sizes.max_sizes] * len(group)
+            if batch_sizes.is_uniform
+            else np.maximum.reduceat(batch_sizes.sizes[rows], ends[:-1]).tolist()
+        )
+        for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
+            lane_batches = batches, rows[first:last], tuple(filter(None, width))
+            sampled_lanes.append(_SampledLane(number, lanes[number], kernels[number], *lane_batches, by_lane[number]))
+    return sampled_lanes
+
+
+def _train_as_one_batch(
+    lead: LaneKernel, part: Sequence[_SampledLane], pool: npt.NDArray[np.float32]
+) -> dict[int, LaneResult | Exception]:
+    """Train several groups of clients as one batch, and write their updates into the array `pool`."""
+    joined = _JoinedSource(part)
+    params: Parameters | Tensor = part[0].lane.params
+    counts = [len(sampled.rows) for sampled in part]
+    lanes = np.arange(len(part)).repeat(counts)
+    ends = [*pairwise((0, *accumulate(counts)))]
+    # The lanes of one run hold the same array object, so no values need to be compared.
+    if any(sampled.lane.params is not params for sampled in part):
+        for sampled, (first, last) in zip(part, ends, strict=True):
+            pool[first:last] = (
+                sampled.lane.params
+            )  # Each row holds the starting weights until its update replaces them.
+        params = as_tensor(pool)
+    order = joined.batches.order_by_steps
+    # Only a CPU has the softmax remainders that `_MultiLaneStepper` reproduces.
+    stepper = (
+        _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
+    )
+    given = part[0].given
+    if given.shift is not None:
+        given = replace(
+            given, shift=np.concatenate([sampled.given.shift for sampled in part if sampled.given.shift is not None])
+        )
+    row_ids, round = np.arange(len(lanes)), part[0].lane.round
+    trained = lead.train_on_batches(
+        joined, joined.batches, params, row_ids, round, adjustments=given, stepper=stepper, out=pool
+    )
+    if order is not None:  # The rows were written in sorted order, most steps first.
+        np.copyto(pool, trained.deltas)
+    results: dict[int, LaneResult | Exception] = {}
+    for sampled, (first, last) in zip(part, ends, strict=True):
+        rows = slice(first, last)
+        results[sampled.number] = LaneResult(
+            sampled.lane.clients, pool[rows], trained.losses[rows], trained.steps[rows], trained.examples[rows]
+        )
+    return results
+
+
+class _JoinedSource:
+    """Supplies the examples of several joined groups of clients. A client is identified by its row in the batch."""
+
+    def __init__(self, part: Sequence[_SampledLane]) -> None:
+        steps, padded_size = len(part[0].widths), max(part[0].widths, default=0)
+        draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
+        drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
+        self.dataset_key, self.black_pixel = None, None
+        self.example_bytes = part[0].kernel.source.example_bytes
+        self._clients = np.concatenate([sampled.lane.clients for sampled in part])
+        self._sources = [same_draw[0].kernel.source for same_draw in draws]
+        self._source_indices = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
+        self._has_several_runs = any(sampled.kernel is not part[0].kernel for sampled in part)
+        batch_sizes = part[0].batches.batch_sizes  # If each lane is uniform, equal widths imply equal batch sizes.
+        if not all(batches.batch_sizes.is_uniform for batches, _ in drawn):
+            batch_sizes = BatchSizes.from_sizes(
+                np.concatenate([batches.batch_sizes.select_clients(rows)[:, :steps] for batches, rows in drawn])
+            )
+        self.batches = Batches(
+            np.concatenate([sampled.positions[rows, :steps, :padded_size] for sampled, rows in drawn]), batch_sizes
+        )
+
+    @property
+    def example_counts(self) -> Integers:
+        """The number of training examples of each client in the joined batch."""
+        return np.concatenate(
+            [source.example_counts[self._clients[self._source_indices == k]] for k, source in enumerate(self._sources)]
+        )
+
+    def gather_examples(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
+        """Return the examples (x, y) of some clients of the joined batch.
+
+        Examples that runs share are read only once.
+        """
+        source_indices, ids = self._source_indices[clients], self._clients[clients]
+        if len(self._sources) == 1 and not self._has_several_runs:
+            return self._sources[0].gather_examples(ids, positions)
+        _, unique, inverse = np.unique(source_indices * (ids.max() + 1) + ids, return_index=True, return_inverse=True)
+        source_indices, ids, positions = source_indices[unique], ids[unique], positions[unique]
+        ends = pairwise(
+            (0, *(np.flatnonzero(source_indices[1:] != source_indices[:-1]) + 1).tolist(), len(source_indices))
+        )
+        parts = [
+            self._sources[source_indices[first]].rows(ids[first:last], positions[first:last]) for first, last in ends
+        ]
+        x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
+        index = as_readonly_tensor(inverse, x.device)
+        return x.index_select(0, index), y.index_select(0, index)
+
+
+class _MultiLaneStepper:
+    """Takes local steps for several joined groups of clients (lanes). `lanes` gives the group of each sorted client."""
+
+    name = "stack"
+
+    def __init__(self, layout: Layout, lanes: Integers) -> None:
+        self._layout, self._lanes = layout, lanes
+        self._steppers: dict[tuple[int, int], MlpStepper] = {}
+
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+        """Update all joined clients' parameters by one step, and return each client's batch loss before the step."""
+        rows, padded_size = batch.x.shape[:2]
+        if (rows, padded_size) not in self._steppers:
+            width = detect_simd_width()
+            assert width is not None, "lanes are joined only if the SIMD width is known"
+            loss = MultiLaneCrossEntropy(
+                remainder_indices=find_simd_remainder(self._lanes[:rows], padded_size, width), simd_width=width
+            )
+            self._steppers[rows, padded_size] = MlpStepper(self._layout, loss)
+        return self._steppers[rows, padded_size].step(stacked, batch, update)

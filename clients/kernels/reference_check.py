@@ -1,0 +1,192 @@
+"""Before training, check that the chosen fast implementation (kernel) agrees with a plain `torch.optim` loop.
+
+If it does not, a slower kernel is used. The check runs for custom models and custom losses. It trains on one batch of
+real examples with SGD and weight decay, regardless of the scenario's optimizer. The kernels differ only in how they
+call the module, and Adam would magnify the rounding errors of gradients near zero.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from math import isfinite
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim.sgd import sgd
+
+from fedsim.clients.kernels.base import Kernel
+from fedsim.clients.kernels.module_check import summarize_error
+from fedsim.clients.kernels.selection import KernelChoice
+from fedsim.clients.kernels.sequential import derive_step_seed
+from fedsim.core import ClientData, LocalTrainingConfig
+from fedsim.data import Partitioned
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import ModuleBuffers
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
+from fedsim.system.memory_limit import is_allocation_error
+from fedsim.task import Loss
+
+log = logging.getLogger(__name__)
+
+_ROUND = 1
+_RELATIVE_STEP_SIZE = 0.05
+"""The length of the first step, as a fraction of the norm of the weights."""
+_DECAY_PER_STEP = 0.002
+"""The fraction by which weight decay shrinks the weights in each step."""
+_TOLERANCE = 1e-2
+"""The relative error that is allowed in each tensor's update. Rounding can flip a ReLU, so this is not tight."""
+_ROUNDING = 1e-5
+"""The absolute error that is allowed, as a fraction of the norms of the tensor and of the whole update."""
+
+
+@dataclass(frozen=True)
+class KernelCheck:
+    """Compares an implementation of local training (a kernel) with a plain `torch.optim` loop on one batch.
+
+    The module is unchanged afterward.
+
+    Attributes
+    ----------
+    module, loss : the model on its device, and the training loss.
+    module_buffers : the module's buffers, or None if it has none.
+    x, y : one batch of examples on the module's device.
+    seed : the seed that the kernels use.
+    build_kernel : builds a chosen kernel for some data and training settings.
+    """
+
+    module: nn.Module
+    loss: Loss
+    module_buffers: ModuleBuffers | None
+    x: Tensor
+    y: Tensor
+    seed: int
+    build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
+
+    def confirm_or_fall_back(self, choice: KernelChoice) -> KernelChoice:
+        """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
+        problem = self.find_disagreement(choice)
+        if problem is None:
+            return choice
+        for fallback in _list_fallback_kernels(choice, problem):
+            if self.find_disagreement(fallback) is None:
+                return fallback
+        log.warning(
+            "fedsim's local training does not match a plain torch.optim loop on a test batch (%s), so results may not "
+            "be reproducible. Check whether the model or the loss keeps state outside its parameters and buffers.",
+            problem,
+        )
+        return next(_list_fallback_kernels(choice, problem))
+
+    def find_disagreement(self, choice: KernelChoice) -> str | None:
+        """Describe how a training kernel's update differs from that of a plain PyTorch loop.
+
+        Return None if they agree.
+        """
+        # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
+        # the forward pass sees the first step through another view of the weights.
+        batched = not choice.is_sequential
+        counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
+        weights = list_trainable_parameters(self.module)
+        with generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
+            perturb_weights(weights)
+            lr = self._choose_learning_rate()
+            if lr is None:
+                return None
+            work = LocalTrainingConfig(
+                batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_DECAY_PER_STEP / lr
+            )
+            expected = [self._compute_reference_update(work, client, count) for client, count in enumerate(counts)]
+            if not all(update.isfinite().all() for update in expected):
+                return None
+            try:
+                actual = self._train_with_kernel(choice, work, counts)
+            except Exception as error:
+                if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
+                    raise
+                return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
+            name = next(filter(None, map(self._find_first_difference, actual, expected)), None)
+        return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
+
+    def _choose_learning_rate(self) -> float | None:
+        """Return a learning rate that moves the weights by 5% of their norm, or None if no such rate exists."""
+        weights = list_trainable_parameters(self.module)
+        with restoring_module_tensors(self.module):
+            size = _compute_norm(weights)
+            self._run_backward(0, 1, len(self.x))
+            gradient_norm = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
+        return _RELATIVE_STEP_SIZE * size / gradient_norm if isfinite(gradient_norm) and gradient_norm > 0 else None
+
+    def _run_backward(self, client: int, step: int, count: int) -> None:
+        self.module.zero_grad()
+        generators.seed_from_key(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
+        self.loss.compute_batch_mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
+
+    def _compute_reference_update(self, work: LocalTrainingConfig, client: int, count: int) -> Tensor:
+        """Return the flat update that a plain PyTorch training loop computes on the first `count` examples."""
+        weights = list_trainable_parameters(self.module)
+        with restoring_module_tensors(self.module):
+            start = _flatten_tensors(weights)
+            for step in range(1, (work.local_steps or 1) + 1):
+                self._run_backward(client, step, count)
+                used: list[Tensor] = [weight for weight in weights if weight.grad is not None]
+                # This is the body of torch.optim.SGD.step. The class itself imports torch._dynamo, which would add
+                # seconds to the start of every process.
+                with torch.no_grad():
+                    sgd(
+                        used,
+                        [weight.grad.to_dense() for weight in used if weight.grad is not None],
+                        [None] * len(used),
+                        foreach=False,
+                        lr=work.lr,
+                        weight_decay=work.weight_decay,
+                        momentum=0.0,
+                        dampening=0.0,
+                        nesterov=False,
+                        maximize=False,
+                    )
+            return _flatten_tensors(weights) - start
+
+    def _train_with_kernel(self, choice: KernelChoice, work: LocalTrainingConfig, counts: list[int]) -> Tensor:
+        """Train test clients with the chosen kernel, and return their updates.
+
+        Client i has the first `counts[i]` examples.
+        """
+        order = np.concatenate([np.arange(count) for count in counts])
+        data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
+        params = _flatten_tensors(list_trainable_parameters(self.module))
+        if self.module_buffers is not None and choice.is_sequential:
+            params = torch.cat([params, self.module_buffers.read().cpu()])
+        with restoring_module_tensors(self.module):
+            result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
+            return torch.from_numpy(np.asarray(result.deltas))
+
+    def _find_first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
+        """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
+        named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
+        sizes, update_norm = [weight.numel() for _, weight in named], _compute_norm([expected])
+        parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
+        for (name, weight), got, wanted in parts:
+            allowed = _TOLERANCE * _compute_norm([wanted]) + _ROUNDING * (_compute_norm([weight]) + update_norm)
+            if not _compute_norm([got - wanted]) <= allowed:  # NaN is a difference too.
+                return name
+        return None
+
+
+def _list_fallback_kernels(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
+    """Yield slower but more general implementations of local training, in the order in which to try them."""
+    sequential = KernelChoice("sequential", 1, reason)
+    if choice.kernel != "sequential":
+        yield sequential
+    yield replace(sequential, reason=f"{reason}; using loss.backward()", uses_backward=True)
+
+
+def _flatten_tensors(tensors: list[nn.Parameter]) -> Tensor:
+    return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).cpu()
+
+
+def _compute_norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
+    return float(sum(float(torch.linalg.vector_norm(tensor.detach())) ** 2 for tensor in tensors) ** 0.5)

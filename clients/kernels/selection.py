@@ -1,0 +1,205 @@
+"""Choose the implementation of local training (the kernel), and how many clients train together (the lane size).
+
+The choice depends on the model, the batch size and the device type. It never depends on timings or on free memory,
+because the lane size affects the rounding of the results.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.conv import _ConvNd
+
+from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
+from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
+from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_speedups
+from fedsim.clients.kernels.module_check import ModuleCheckResult
+from fedsim.core import LocalTrainingConfig
+from fedsim.core.local_training import TUNED_KERNELS
+from fedsim.models import Model
+from fedsim.models.modules.activation_memory import measure_forward_bytes
+from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.optimizers import create_optimizer
+from fedsim.task import Loss
+from fedsim.task.losses.cross_entropy import CrossEntropy
+
+LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
+"""The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
+TRANSIENT_MEMORY_FACTOR = 8
+"""On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
+MAX_LANE_SIZE = 4096
+"""The maximum number of clients that train together under `lane: auto`. Larger groups are not faster."""
+
+
+@dataclass(frozen=True)
+class KernelChoice:
+    """The chosen implementation of local training (the kernel), and how many clients it trains at once.
+
+    Attributes
+    ----------
+    kernel : the kernel's name.
+    lane_size : the number of clients that train together in one batched operation.
+    reason : the reason for the choice, for the log.
+    uses_backward : whether the sequential kernel computes gradients with `loss.backward()`.
+    chain : the model's layers, for the `convolution` kernel.
+    tuning : the speedups that the `tuned_sequential` kernel applies.
+    """
+
+    kernel: str
+    lane_size: int
+    reason: str
+    uses_backward: bool = False
+    chain: LayerChain | None = None
+    tuning: ConvolutionSpeedups | None = None
+
+    @property
+    def is_sequential(self) -> bool:
+        """Whether clients train one at a time. Only then does training update the module's buffers."""
+        return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
+
+
+def choose_kernel(
+    config: Model,
+    work: LocalTrainingConfig,
+    module: nn.Module,
+    input_shape: tuple[int, ...],
+    device: str,
+    loss: Loss,
+    *,
+    tokens: bool = False,
+    module_check: ModuleCheckResult | None = None,
+) -> KernelChoice:
+    """Choose the implementation of local training (the kernel), and how many clients it trains at once.
+
+    `module_check` is the result of testing a custom model or loss on a few examples.
+
+    - Quadratic problems always use the `quadratic` kernel.
+    - `lane: 1`, bfloat16, gradient accumulation and gradient checkpointing select `sequential`.
+    - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
+    - A custom model uses the kernel in `module_check`.
+
+    `lane: auto` trains as many clients at once as fit into `lane_bytes`:
+
+    - On a CPU, the limit stands for the cache. A client needs twice the size of the parameters plus the activations of
+      one batch. Convolutional models train one client at a time, unless `choose_convolution_kernel` changes that.
+    - On a GPU, the limit stands for memory, and a client needs everything that it allocates.
+    - For a custom model, the forward pass counts too, because autograd saves no activations in a frozen backbone.
+    """
+    device_type = torch.device(device).type
+    budget = work.lane_bytes or LANE_BYTES[device_type]
+    size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
+    if config.training_kernel_name == "quadratic":
+        fitting = count_fitting_items(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
+        return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
+    if work.lane == 1:
+        return KernelChoice("sequential", 1, "client.lane is 1")
+    if work.memory_saving_option is not None:
+        return KernelChoice("sequential", 1, f"client.{work.memory_saving_option} is set")
+    if module_check is not None and module_check.kernel == "sequential":
+        return KernelChoice("sequential", 1, module_check.reason)
+    name, note = config.training_kernel_name if module_check is None else module_check.kernel, ""
+    if name == "stack" and not loss.has_analytic_gradient:
+        name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
+    if work.lane != "auto":
+        return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
+    if device_type == "cpu" and (config.is_convolutional or (config.is_custom_module and has_convolutions(module))):
+        return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
+    activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
+    client_bytes = 2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_bytes(work, size, activations)
+    if config.is_custom_module and not work.began_in_old_release:
+        forward_bytes = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
+        client_bytes = max(
+            client_bytes,
+            forward_bytes // TRANSIENT_MEMORY_FACTOR
+            if device_type == "cpu"
+            else _estimate_peak_bytes(work, size, 0) + forward_bytes,
+        )
+    return KernelChoice(
+        name,
+        count_fitting_items(budget, client_bytes),
+        f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
+    )
+
+
+def choose_convolution_kernel(
+    choice: KernelChoice, work: LocalTrainingConfig, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
+) -> KernelChoice:
+    """Switch to a faster implementation of local training if the model is a convolutional network on a CPU.
+
+    A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
+    and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies. Otherwise, `choice` is
+    returned. The module must take floating-point inputs.
+    """
+    if work.lane == 1 or work.memory_saving_option is not None or work.untuned_convolutions:
+        return choice
+    chain, reason = trace_layer_chain(module, input_shape), "a chain of convolutions and dense layers"
+    if (
+        chain is not None
+        and chain.is_batchable
+        and type(loss) is CrossEntropy
+        and work.batch_size <= MAX_EXAMPLES_PER_PASS
+    ):
+        size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
+        client_bytes = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
+        lane = (
+            count_fitting_items(work.lane_bytes or LANE_BYTES["cpu"], client_bytes)
+            if work.lane == "auto"
+            else work.lane
+        )
+        return KernelChoice("convolution", lane, reason, chain=chain)
+    if choice.kernel != "sequential":
+        return choice
+    if chain is not None:
+        return KernelChoice("convolution", 1, reason, chain=chain)
+    tuning = find_speedups(module, input_shape)
+    return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
+
+
+def _estimate_peak_bytes(work: LocalTrainingConfig, size: int, activations: int) -> int:
+    """Estimate the peak GPU memory for training one client, from the parameter count and a batch's activation bytes."""
+    # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
+    vectors = 4
+    # Each state vector of the optimizer exists twice: in the kernel and in the result.
+    vectors += 2 * create_optimizer(work).num_state_vectors
+    # The backward pass allocates gradients of the activations while the saved ones are still alive.
+    return 4 * size * vectors + 2 * activations
+
+
+def has_convolutions(module: nn.Module) -> bool:
+    """Return whether a module has convolutions."""
+    return any(isinstance(part, _ConvNd) for part in module.modules())
+
+
+def count_fitting_items(budget: int, item_bytes: int) -> int:
+    """Return how many items of `item_bytes` bytes fit into `budget` bytes, limited to the range 1 to 4096."""
+    return max(1, min(MAX_LANE_SIZE, budget // item_bytes))
+
+
+def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:
+    """Return the bytes that autograd saves for the backward pass of one example, measured with a forward pass."""
+    # Autograd also saves the parameters, which the caller counts separately.
+    seen = {parameter.untyped_storage().data_ptr() for parameter in module.parameters()}
+    total = 0
+
+    def count(tensor: Tensor) -> Tensor:
+        nonlocal total
+        if tensor.layout != torch.strided:  # A sparse constant has no single storage, and all clients share it.
+            return tensor
+        storage = tensor.untyped_storage()
+        if storage.data_ptr() not in seen:
+            seen.add(storage.data_ptr())
+            total += storage.nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
+        result = module(_make_example(module, input_shape, tokens))
+    del result  # The output kept the saved tensors alive, so that no address was reused.
+    return total
+
+
+def _make_example(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
+    """Return a batch of one example of zeros on the module's device."""
+    dtype, device = torch.int64 if tokens else torch.float32, next(module.parameters()).device
+    return torch.zeros((1, *input_shape), dtype=dtype, device=device)

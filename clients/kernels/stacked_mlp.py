@@ -1,0 +1,191 @@
+"""Train a multilayer perceptron (linear layers with ReLU) for many clients at once, without autograd.
+
+This is the `stack` kernel. Layer l of one client has weights W (out, in), a bias b (out,) and the input A (batch, in).
+The example weights s are 1 / batch size for real examples and 0 for padding. With E the gradient of the loss with
+respect to a layer's output Z:
+
+    Z_l = A_{l-1} W_l^T + b_l                 A_l = max(Z_l, 0)
+    E_L = s dloss/dZ_L                        E_{l-1} = (E_l W_l) [A_{l-1} > 0]
+    dW_l = E_l^T A_{l-1}                      db_l = sum over the batch of E_l
+
+The loss supplies E_L: softmax(Z) - onehot(y) for cross-entropy, and 2 (Z - y) / K for the squared error of K outputs.
+The clients' tensors are stacked along a leading axis, and `bmm` computes each client's product. A plain SGD step does
+not store the gradient, because W -= lr E^T A is a single in-place product.
+
+Several groups of clients (lanes) can be joined into one batch, and each gets bitwise the same results as alone. That
+needs care in the log-softmax. PyTorch processes the examples in SIMD vectors, and uses a scalar exponential for the
+remainder at the end, which may round differently. `log_softmax` therefore sends each lane's remainder through the
+scalar code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from itertools import pairwise
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.data_loading import StepBatch
+from fedsim.clients.kernels.stacked_parameters import StackedParameters
+from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.core import Layout
+from fedsim.task import Loss
+from fedsim.task.losses.cross_entropy import CrossEntropy
+
+
+class MlpStepper:
+    """Takes one local step of a multilayer perceptron (linear layers with ReLU) for several clients at once."""
+
+    name = "stack"
+
+    def __init__(self, layout: Layout, loss: Loss) -> None:
+        assert loss.has_analytic_gradient, f"{loss.kind} has no hand-written derivative"
+        self.loss = loss
+        weights, biases = layout.shapes[0::2], layout.shapes[1::2]
+        chained = all(previous_error[0] == after[1] for previous_error, after in pairwise(weights))
+        assert chained, f"each layer's input size must equal the previous layer's output size: {layout}"
+        assert biases == tuple(w[:1] for w in weights), f"each weight must be followed by its bias: {layout}"
+
+    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
+        weights, biases = stacked.weights[0::2], stacked.weights[1::2]
+        inputs = [batch.x.flatten(2)]  # (A, B, in)
+        for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
+            inputs.append(torch.bmm(inputs[-1], weight.mT).add_(bias.unsqueeze(1)).relu_())  # (A, B, out)
+        logits = torch.bmm(inputs[-1], weights[-1].mT)  # (A, B, K), the bias is added by the loss
+        losses, error = self.loss.compute_loss_and_gradient(logits, biases[-1], batch.y, batch.example_weights)
+        gradients: list[Tensor] = []
+        for depth in reversed(range(len(weights))):
+            # This must precede the change of the weights.
+            previous_error = _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
+            if update.is_plain_sgd:
+                decay_factor = 1.0 - update.rate * update.decay
+                _update_weights(weights[depth], error, inputs[depth], update.rate, decay_factor)
+                if update.decay:
+                    biases[depth].mul_(decay_factor)
+                biases[depth].sub_(error.sum(1), alpha=update.rate)
+                if stacked.shift:
+                    weights[depth].sub_(stacked.shift[2 * depth], alpha=update.rate)
+                    biases[depth].sub_(stacked.shift[2 * depth + 1], alpha=update.rate)
+            else:
+                # The bias comes first, because the list is reversed below.
+                gradients += [error.sum(1), torch.bmm(error.mT, inputs[depth])]
+            error = previous_error
+        if gradients:
+            stacked.apply_gradients(update, tuple(reversed(gradients)))
+        return losses
+
+
+def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float, decay_factor: float = 1.0) -> None:
+    """Apply an SGD step to a linear layer's weights (clients, out, in) in place.
+
+    The step is weight <- decay_factor * weight - rate * error^T inputs, where `error` is the gradient of the layer's
+    output. A client's result does not depend on the other clients.
+    """
+    if error.shape[:2] != (1, 1):
+        weight.baddbmm_(error.mT, inputs, beta=decay_factor, alpha=-rate)
+        return
+    # On some processors MKL rounds differently for one example of one client, so compute two copies of the client.
+    pair = weight.expand(2, -1, -1).clone()
+    weight.copy_(
+        pair.baddbmm_(error.mT.expand(2, -1, -1), inputs.expand(2, -1, -1), beta=decay_factor, alpha=-rate)[:1]
+    )
+
+
+def _backpropagate_error(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
+    """Backpropagate a gradient through a linear layer and the ReLU before it, for several clients at once."""
+    # The sign of a ReLU's output is its slope. Multiplying by floats is ten times faster than by booleans.
+    return torch.bmm(error, weight).mul_(activation.sign())
+
+
+Integers = npt.NDArray[np.int64]
+SIMD_WIDTHS = (16, 8, 4)
+"""The possible numbers of float32 values in a SIMD vector."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MultiLaneCrossEntropy(CrossEntropy):
+    """Cross-entropy for several groups of clients (lanes) in one batch, rounded exactly as for each group alone.
+
+    `remainder_indices` lists the examples at the end of each group that do not fill a SIMD vector of `simd_width`
+    values.
+    """
+
+    remainder_indices: Integers
+    simd_width: int
+
+    def log_softmax(self, front: Tensor) -> Tensor:
+        """Return the log-softmax of logits (classes, clients, batch), rounded as if each client group trained alone."""
+        return log_softmax(front, self.remainder_indices, self.simd_width)
+
+
+def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
+    """Return the log-softmax of logits (classes, clients, batch) over the classes, with control over the rounding.
+
+    The examples in `remainder`, which are flat indices into (clients, batch), use PyTorch's scalar code. All others use
+    its SIMD code, which may round differently.
+    """
+    classes, clients, padded_size = front.shape
+    count = clients * padded_size
+    if not count % simd_width and not len(remainder):
+        return torch.log_softmax(front, dim=0)
+    # The arrays are small, so call overhead dominates, and NumPy's is a third of PyTorch's.
+    padded = np.zeros((classes, count + -count % simd_width), np.float32)
+    padded[:, :count] = front.numpy().reshape(classes, count)
+    logs = torch.log_softmax(torch.from_numpy(padded), dim=0).numpy()
+    # With the shape (T, classes, 1) no SIMD vector is full, so PyTorch uses the scalar exponential.
+    single = torch.from_numpy(padded.T[remainder, :, None])
+    logs.T[remainder, :, None] = torch.log_softmax(single, dim=1).numpy()
+    return torch.from_numpy(logs[:, :count].reshape(classes, clients, padded_size))
+
+
+def find_simd_remainder(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
+    """Return the flat indices of the examples at the end of each client group (lane) that do not fill a SIMD vector.
+
+    These are the last (clients * padded_size) mod `simd_width` examples of a lane, where `padded_size` is the batch
+    size. `lanes` gives the lane of each client. A lane's clients must be in order, but need not be adjacent.
+
+    >>> find_simd_remainder(np.array([0, 0, 1]), 3, 4).tolist()
+    [4, 5, 6, 7, 8]
+    """
+    # For a few short lanes, plain Python is faster than a dozen NumPy calls.
+    rows, indices, end = lanes.argsort(kind="stable").tolist(), [], 0
+    for count in np.bincount(lanes).tolist():
+        end += count * padded_size
+        indices += [
+            rows[cell // padded_size] * padded_size + cell % padded_size
+            for cell in range(end - count * padded_size % simd_width, end)
+        ]
+    return np.array(indices, np.int64)
+
+
+@cache
+def detect_simd_width() -> int | None:
+    """Return how many floats PyTorch's softmax processes per SIMD instruction, or None if the test finds no such width.
+
+    Groups of clients can only be joined into one batch with unchanged rounding if this width is known.
+    """
+    return next((width for width in SIMD_WIDTHS if _is_correct_simd_width(width)), None)
+
+
+def _is_correct_simd_width(width: int) -> bool:
+    """Test a SIMD width: return whether the softmax of joined groups of random logits equals that of each group."""
+    generator = torch.Generator().manual_seed(0)
+    for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
+        if not _is_softmax_bitwise_equal(
+            torch.randn((classes, sum(sizes), 1), generator=generator).mul_(3), sizes, width
+        ):
+            return False
+    return True
+
+
+def _is_softmax_bitwise_equal(front: Tensor, sizes: Sequence[int], width: int) -> bool:
+    lanes = np.repeat(np.arange(len(sizes)), sizes)
+    joined = log_softmax(front, find_simd_remainder(lanes, 1, width), width)
+    parts = torch.split(front, list(sizes), dim=1)
+    return torch.equal(joined, torch.cat([torch.log_softmax(part.contiguous(), dim=0) for part in parts], dim=1))

@@ -1,0 +1,174 @@
+"""The parameters of several clients, stacked along a leading axis, and the optimizer step that updates them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.optimizers import Optimizer
+from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler, flatten_to_rows, scale_steps
+
+
+@dataclass(frozen=True)
+class StackedParameters:
+    """The model parameters and optimizer states of several clients, each tensor with a leading client axis.
+
+    Each tuple has one entry per parameter tensor of the model.
+
+    Attributes
+    ----------
+    weights : the current parameters, which each step updates in place.
+    starts : the parameters at the start of the round. They have one row if all clients start from the same model.
+    slots : the optimizer's state tensors for each parameter, such as momentum. Plain SGD has none.
+    earlier_steps : the number of optimizer steps that each client took in earlier rounds. None for a new optimizer.
+    shift : a drift correction that is added to every gradient before clipping. It is empty without a correction.
+    adaptive_rates : adapts each client's learning rate to its gradients. None if all clients use the round's rate.
+    skipped_steps : for each parameter index, the number of steps of this round in which the parameter had no gradient.
+    """
+
+    weights: tuple[Tensor, ...]
+    starts: tuple[Tensor, ...]
+    slots: tuple[tuple[Tensor, ...], ...]
+    earlier_steps: Tensor | None = None
+    shift: tuple[Tensor, ...] = ()
+    adaptive_rates: AdaptiveLrScheduler | None = None
+    skipped_steps: Counter[int] = field(default_factory=Counter)
+
+    def select_first_clients(self, count: int) -> StackedParameters:
+        """Return views of the parameters and optimizer states of only the first `count` clients."""
+        return StackedParameters(
+            tuple(weight[:count] for weight in self.weights),
+            self.starts if len(self.starts[0]) == 1 else tuple(start[:count] for start in self.starts),
+            tuple(tuple(slot[:count] for slot in slots) for slots in self.slots),
+            None if self.earlier_steps is None else self.earlier_steps[:count],
+            tuple(shift[:count] for shift in self.shift),
+            self.adaptive_rates,
+            self.skipped_steps,
+        )
+
+    def apply_gradients(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
+        """Take one optimizer step for all clients, in place. The gradients are overwritten.
+
+        `unused` holds the indices of the parameters that the loss does not depend on. Their gradients are zero. As in
+        `torch.optim`, the step skips these parameters: no weight decay, no momentum, and no change to the optimizer's
+        state. A proximal term or a drift correction gives every parameter a gradient, so then only weight decay is
+        skipped.
+        """
+        if update.is_plain_sgd and not self.shift:
+            for weight, gradient in zip(self.weights, gradients, strict=True):
+                weight.add_(gradient, alpha=-update.rate)
+            return
+        if not update.is_heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
+            # Of all steps, only SGD with momentum can use the sparse gradients of `nn.Embedding(sparse=True)`.
+            gradients = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
+        if update.frozen and (self.adaptive_rates is not None or update.work.clip_norm is not None):
+            # Both read the gradients of all tensors.
+            gradients = [torch.zeros_like(g) if k in update.frozen else g for k, g in enumerate(gradients)]
+        if self.adaptive_rates is not None:
+            # Read the gradients before `apply_gradients` overwrites them, then rescale the common step for each client.
+            factor, before = self.adaptive_rates.compute_factors(gradients), [weight.clone() for weight in self.weights]
+            replace(self, adaptive_rates=None).apply_gradients(update, gradients, unused)
+            scale_steps(before, self.weights, factor)
+            self.adaptive_rates.update_factors(before, self.weights)
+            return
+        work = update.work
+        if self.shift:
+            for k, (gradient, shift) in enumerate(zip(gradients, self.shift, strict=True)):
+                if k not in update.frozen:
+                    gradient.add_(shift)
+                    if update.decay:
+                        gradient.add_(self.weights[k], alpha=update.decay)
+        if work.clip_norm is not None:
+            if work.proximal_mu:
+                self._add_proximal_term(update, gradients)
+            gradients = clip_gradients(gradients, work.clip_norm)
+        for k, (weight, gradient) in enumerate(zip(self.weights, gradients, strict=True)):
+            if k in update.frozen:
+                continue
+            optimizer = update.optimizer
+            if k in unused:
+                if not (work.proximal_mu or self.shift):
+                    self.skipped_steps[k] += 1
+                    continue
+                optimizer = replace(optimizer, weight_decay=0.0)
+            elif work.weight_decay and not optimizer.has_decoupled_decay:
+                gradient.add_(weight, alpha=work.weight_decay)
+            if work.proximal_mu and work.clip_norm is None and k not in update.private:
+                gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
+            count = self._get_step_count(
+                update.step_number - self.skipped_steps[k] if optimizer.uses_step_count else update.step_number, weight
+            )
+            optimizer.step(weight, gradient, self.slots[k], update.rate, count)
+
+    def _add_proximal_term(self, update: StepSettings, gradients: Sequence[Tensor]) -> None:
+        for k, (weight, start, gradient) in enumerate(zip(self.weights, self.starts, gradients, strict=True)):
+            if k not in update.private:
+                gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
+
+    def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
+        """Return the optimizer's total step count: one number, or one per client if earlier rounds count too."""
+        return (
+            number if self.earlier_steps is None else (self.earlier_steps + number).view(-1, *[1] * (weight.ndim - 1))
+        )
+
+
+def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
+    """Return gradients that can be changed in place, and copy those that cannot.
+
+    Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
+    """
+    seen: set[int] = set()
+    writable = []
+    for gradient in gradients:
+        copy = False
+        if gradient.layout == torch.strided:
+            address = gradient.untyped_storage().data_ptr()
+            copy = address in seen or 0 in gradient.stride()
+            seen.add(address)
+        writable.append(gradient.clone() if copy else gradient)
+    return writable
+
+
+def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]:
+    """Clip each client's gradients to `max_norm`, where the norm is taken over all of the client's tensors.
+
+    As in PyTorch, the gradients are multiplied by min(1, max_norm / (norm + 1e-6)).
+
+    >>> first, second = clip_gradients([torch.tensor([[3.0], [0.3]]), torch.tensor([[4.0], [0.4]])], 1.0)
+    >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
+    [0.6, 0.3, 0.8, 0.4]
+    """
+    norms = [torch.linalg.vector_norm(flatten_to_rows(gradient), dim=1) for gradient in gradients]
+    factor = (max_norm / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
+    return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
+
+
+def split_optimizer_state(
+    state: npt.NDArray[np.float32], size: int, slots: int
+) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
+    """Split the clients' flat optimizer states into state vectors (clients, slots, size) and step counts, if any."""
+    vectors = state[:, : slots * size].reshape(len(state), slots, size)
+    return vectors, state[:, -1].astype(np.float64) if state.shape[1] > slots * size else None
+
+
+def join_optimizer_state(
+    optimizer: Optimizer,
+    slots: npt.NDArray[np.float32],
+    steps: npt.NDArray[np.int64],
+    previous_state: npt.NDArray[np.float32] | None,
+) -> npt.NDArray[np.float32] | None:
+    """Return one flat optimizer state per client: its state vectors, then its step count if the optimizer uses it.
+
+    Return None if the optimizer has no state.
+    """
+    if not optimizer.num_state_vectors or not optimizer.uses_step_count:
+        return slots if optimizer.num_state_vectors else None
+    total_steps = steps if previous_state is None else previous_state[:, -1] + steps
+    return np.concatenate([slots, total_steps[:, None].astype(np.float32)], axis=1)

@@ -1,0 +1,57 @@
+"""Handle the parameters that do not train in some rounds (are paused), such as one of RoLoRA's two factors.
+
+A client does not send its paused parameters. In its stored vectors, they keep their values from the last round in which
+the client trained them. A linear sum that reads stored vectors treats these values as the client's new ones, so running
+means of the stored vectors stay exact. For all other sums, the paused entries of an update are zero.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.clients.device_arrays import ArrayDevice
+from fedsim.clients.storage_formats import Ids, Rows
+from fedsim.core.sums import DELTA, BatchContribution, LinearSum, NodeRequest, Vector
+
+
+@dataclass(frozen=True)
+class PausedParameters:
+    """The parameters that do not train in a round, as with RoLoRA. `mask` marks them in the flat model."""
+
+    mask: npt.NDArray[np.bool_]
+    device: ArrayDevice
+
+    def fill_paused(self, rows: Rows, old: Rows | None = None) -> Rows:
+        """Return the clients' vectors with the entries of paused parameters taken from `old`, or else set to zero."""
+        mask = self.device.move_array(self.mask)
+        return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
+
+    def carry_over_stored(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
+        """Return the clients' updates with the entries of paused parameters copied from their stored updates.
+
+        `stored` holds the stored updates of the clients at `positions`. `factors` rescales each client's stored update
+        to this round's learning rate.
+        """
+        old = np.zeros(deltas.shape, np.float32, like=deltas)
+        old[positions] = stored if factors is None else stored * factors[positions, None].astype(np.float32)
+        return self.fill_paused(deltas, old)
+
+    def select_terms_for_sum(self, request: NodeRequest, terms: BatchContribution) -> BatchContribution:
+        """Return the client vectors to add to one requested sum, with zeros for paused parameters where needed.
+
+        In `terms`, paused parameters hold their stored values. Only a linear sum that reads stored updates keeps these
+        values.
+        """
+        if isinstance(request, LinearSum) and request.stale is not None:
+            return terms
+        memories: Mapping[str, tuple[Ids, Rows]] = {
+            name: (positions, self.fill_paused(rows) if name == DELTA else rows)
+            for name, (positions, rows) in terms.memories.items()
+        }
+        return replace(
+            terms, vectors={**terms.vectors, DELTA: self.fill_paused(terms.vectors[DELTA])}, memories=memories
+        )

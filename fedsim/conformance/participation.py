@@ -1,0 +1,125 @@
+"""Checks that a participation process depends only on (seed, round) and has the probabilities that it reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from fedsim.conformance.simulator import Verdict, named_check, not_applicable, read_global_generators
+from fedsim.core import EnvironmentInfo, ParticipationProcess
+from fedsim.plugins.randomness import restoring_global_generators, seed_generators
+
+ProcessFactory = Callable[[EnvironmentInfo], ParticipationProcess]
+"""A function that builds a participation process."""
+CLIENTS, ROUNDS, SEEDS = 24, 40, 400
+MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
+"""The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
+
+
+def _build_environment(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:
+    """Return a test environment whose clients hold three classes in different proportions."""
+    counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
+    return EnvironmentInfo(seed, clients, lambda: counts)
+
+
+def _draw_cohorts(process: ParticipationProcess, rounds: range = range(1, ROUNDS + 1)) -> list[list[int]]:
+    return [process.cohort(round).tolist() for round in rounds]
+
+
+@named_check("repeatable")
+def check_repeatable(build: ProcessFactory) -> Verdict:
+    """Check that a participation process selects the same clients for the same seed, whatever the global seeds."""
+    schedules = []
+    with restoring_global_generators():
+        for seed in (0, 1):
+            seed_generators(seed)
+            schedules.append(_draw_cohorts(build(_build_environment())))
+    differ = [round for round, (one, other) in enumerate(zip(*schedules, strict=True), 1) if one != other]
+    observed = f"{len(differ)} of {ROUNDS} rounds differ" + (f", first round {differ[0]}" if differ else "")
+    return Verdict("repeatable", not differ, observed)
+
+
+@named_check("order")
+def check_round_order(build: ProcessFactory) -> Verdict:
+    """Check that the participants of a round do not depend on which rounds were requested before it."""
+    expected, backwards = _draw_cohorts(build(_build_environment())), build(_build_environment())
+    differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
+    differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
+    differ |= {r for r in (1, 7, ROUNDS) if build(_build_environment()).cohort(r).tolist() != expected[r - 1]}
+    observed = f"{len(differ)} of {ROUNDS} rounds differ when requested in reverse order, twice or alone"
+    return Verdict("order", not differ, observed)
+
+
+@named_check("ids")
+def check_client_ids(build: ProcessFactory) -> Verdict:
+    """Check that a participation process returns an ascending int64 array of valid, distinct client ids."""
+    for round in range(1, ROUNDS + 1):
+        cohort = build(_build_environment()).cohort(round)
+        good = cohort.dtype == np.int64 and (np.diff(cohort) > 0).all()
+        if not good or (cohort.size and not 0 <= cohort[0] <= cohort[-1] < CLIENTS):
+            return Verdict("ids", holds=False, observed=f"round {round} returned {cohort.dtype} {cohort.tolist()}")
+    return Verdict("ids", holds=True, observed=f"{ROUNDS} rounds of {CLIENTS} clients")
+
+
+@named_check("generators")
+def check_global_generators_unused(build: ProcessFactory) -> Verdict:
+    """Check that a participation process does not draw from Python's or NumPy's global random generator."""
+    before = read_global_generators()
+    _draw_cohorts(build(_build_environment()))
+    used = [name for name, state in read_global_generators().items() if state != before[name]]
+    return Verdict("generators", not used, f"global generators drawn from: {' and '.join(used) or 'none'}")
+
+
+@named_check("schedule")
+def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
+    """Check that modifying a returned array of participants does not change the process's later results."""
+    process = build(_build_environment())
+    expected = _draw_cohorts(process)
+    differ = 0
+    for round in range(1, ROUNDS + 1):
+        cohort = process.cohort(round)
+        if cohort.flags.writeable:
+            cohort[:] = 0
+        differ += process.cohort(round).tolist() != expected[round - 1]
+    return Verdict("schedule", not differ, f"{differ} of {ROUNDS} rounds differ after the returned array was modified")
+
+
+@named_check("probabilities")
+def check_frequencies(build: ProcessFactory) -> Verdict:
+    """Check that clients take part as often as the process's reported probabilities say, by a z-test."""
+    first = build(_build_environment(1))
+    if first.probabilities is None:
+        return not_applicable("probabilities", "the process reports no probabilities")
+    if (
+        _draw_cohorts(first)
+        == _draw_cohorts(build(_build_environment(2)))
+        == _draw_cohorts(build(_build_environment(3)))
+    ):
+        participated = np.zeros(CLIENTS)
+        for round in range(1, 2001):
+            participated[first.cohort(round)] += 1 / 2000
+        error = float(np.abs(participated - first.probabilities).max())
+        return Verdict(
+            "probabilities",
+            error < MAX_FREQUENCY_ERROR,
+            f"deterministic; frequencies over 2000 rounds are off by at most {error:.2g}",
+        )
+    rounds = (1, 2, 9, 60)
+    excess, variance = np.zeros((2, len(rounds), CLIENTS))
+    for seed in range(SEEDS):
+        process = build(_build_environment(seed))
+        p = process.probabilities
+        assert p is not None
+        for index, round in enumerate(rounds):
+            participated = np.zeros(CLIENTS)
+            participated[process.cohort(round)] = 1.0
+            excess[index] += participated - p
+            variance[index] += p * (1.0 - p)
+    z = np.abs(excess) / np.sqrt(np.maximum(variance, 1e-12))
+    index, client = (int(one) for one in np.unravel_index(int(z.argmax()), z.shape))
+    observed = (
+        f"largest |z| {z.max():.3g} of {z.size} (at most {MAX_Z_SCORE:g}): client {client}, round {rounds[index]}, "
+        f"{excess[index, client] / SEEDS:+.3g} off over {SEEDS} seeds"
+    )
+    return Verdict("probabilities", bool(z.max() <= MAX_Z_SCORE), observed)

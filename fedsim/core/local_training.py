@@ -1,0 +1,259 @@
+"""The settings of local training: the `client:` section of a scenario."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Annotated, Literal
+
+import numpy as np
+import numpy.typing as npt
+from annotated_types import Ge, Gt, Lt
+
+from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.flower_project import Value, find_learning_rate_option, read_project
+from fedsim.core.schedule import AnySchedule
+from fedsim.core.training_method import AnyTrainingMethod, BuiltInTraining, get_catalog
+
+Counts = npt.NDArray[np.int64]
+BUILT_IN_STEP_OPTIONS = (
+    *("momentum", "weight_decay", "proximal_mu", "lane", "lane_bytes"),
+    *("optimizer", "nesterov", "betas", "eps", "clip_norm", "carry_batches"),
+    *("precision", "accumulate", "gradient_checkpointing"),
+)
+"""Options of the built-in training step. They do not apply to custom training."""
+BATCH_OPTIONS = ("local_steps", "local_epochs", "batch_size", "drop_last", "augment")
+METHOD_OPTIONS = ("samples", "epsilon")
+"""Options that only one training method accepts."""
+Beta = Annotated[float, Ge(0), Lt(1)]
+TUNED_KERNELS = ("convolution", "tuned_sequential")
+"""Faster training implementations for convolutional networks on a CPU. They round differently from `sequential`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalTrainingConfig:
+    """Local training: each client runs SGD or another optimizer on its own data, starting from the global model.
+
+    Set either `local_steps` or `local_epochs`; the default is one epoch. With `local_epochs`, the examples are
+    reshuffled for every epoch, and the last batch may be smaller. With `local_steps`, they are reshuffled whenever all
+    have been used.
+
+    Examples
+    --------
+        client: {local_steps: 5, batch_size: 32, lr: 0.1}
+    """
+
+    local_steps: Annotated[int, Ge(1)] | None = None
+    """SGD steps per round."""
+    local_epochs: Annotated[int, Ge(1)] | None = None
+    """Passes over the client's examples per round."""
+    batch_size: Annotated[int, Ge(1)] = 32
+    """Examples per step. A client with fewer examples uses all of them."""
+    lr: Annotated[float, Ge(0)] = 0.1
+    """Learning rate of the first round."""
+    lr_decay: Annotated[float, Gt(0)] = 1.0
+    """Exponential decay: the learning rate of round r is lr * lr_decay**(r - 1). A shorthand for `schedule`."""
+    momentum: Annotated[float, Ge(0), Lt(1)] = 0.0
+    """Heavy-ball momentum for sgd. The momentum buffer is reset every round."""
+    weight_decay: Annotated[float, Ge(0)] = 0.0
+    """L2 coefficient added to every gradient. With adamw, each step shrinks the weights by lr * weight_decay instead.
+    """
+    proximal_mu: Annotated[float, Ge(0)] = 0.0
+    """FedProx (Li et al. 2020, eq. 2): adds mu * (w - w_global) to every gradient."""
+    lane: Annotated[int, Ge(1)] | Literal["auto"] = "auto"
+    """How many clients train together in one batched operation. 1 trains them one at a time, and `auto` chooses from
+    the model and the device type.
+    """
+    lane_bytes: Annotated[int, Ge(1)] | None = None
+    """Memory budget in bytes for `lane: auto`. The default depends only on the device type."""
+    timeout_s: Annotated[float, Gt(0)] | None = None
+    """Time limit in seconds for one client's training. A client that exceeds it counts as failed."""
+    optimizer: str = field(default="sgd", metadata=ADDED_LATER)
+    """The local optimizer: sgd, adam, adamw or adagrad, computed as in torch.optim. Its state is reset every round,
+    except in gossip, where each client keeps it.
+    """
+    nesterov: bool = field(default=False, metadata=ADDED_LATER)
+    """Use Nesterov momentum with sgd."""
+    betas: tuple[Beta, Beta] | None = field(default=None, metadata=ADDED_LATER)
+    """Decay rates of the two moment estimates of adam and adamw. The default is [0.9, 0.999]."""
+    eps: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """Added to the denominator for stability. The default is 1e-8 for adam and adamw, and 1e-10 for adagrad."""
+    clip_norm: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """Clip each step's gradient to this L2 norm over all parameters. The clipped gradient includes FedProx's term, but
+    not weight decay.
+    """
+    clip_update: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """Clip each client's update to this L2 norm over all parameters. Aggregation, stored updates and control variates
+    all use the clipped update, so this bounds a client's effect on a sum in which it has weight 1.
+    """
+    schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
+    """Learning rate schedule, starting from `lr`. It advances by round, or by local step within each round."""
+    work: AnyTrainingMethod = field(default_factory=BuiltInTraining, hash=False, metadata=ADDED_LATER)
+    """The local training method: `sgd`; `zeroth_order`, which sends a few scalars instead of a vector; or a custom
+    class, `./work.py:Name`, given alone or as a mapping with its options.
+    """
+    samples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """Number of random directions that zeroth_order evaluates per round. The default is 8."""
+    epsilon: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """Size of zeroth_order's perturbation along each direction, forward and backward. The default is 0.001."""
+    app: InputPath | None = field(default=None, metadata=ADDED_LATER)
+    """Folder of a Flower app whose unchanged ClientApp does the training and loads its own data. It receives the
+    model's `state_dict` as `arrays`, the client id as `partition-id`, and the number of clients as `num-partitions`.
+    """
+    run_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
+    """Overrides for the Flower app's options, as with `flwr run --run-config`."""
+    train_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
+    """Values that the Flower app receives in `config`, in addition to `server-round`. `lr` defaults to the app's option
+    `lr` or `learning-rate`, and otherwise to client.lr.
+    """
+
+    drop_last: bool = field(default=False, metadata=ADDED_LATER)
+    """Drop the incomplete last batch of each pass. A client with fewer examples than `batch_size` still trains on one
+    batch with all of them.
+    """
+    carry_batches: bool = field(default=False, metadata=ADDED_LATER)
+    """Continue each client's shuffled pass where its last successful round ended, and reshuffle only when all examples
+    have been used. By default, every round starts a new pass.
+    """
+    augment: tuple[Literal["crop", "crop_mean", "flip"], ...] = field(default=(), metadata=ADDED_LATER)
+    """Image augmentations, applied in the given order at every training step. `crop` pads with 4 black pixels and takes
+    a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip`
+    mirrors horizontally with probability 1/2.
+    """
+    untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
+    """Whether `TUNED_KERNELS` are ruled out, because the run began with another kernel."""
+    began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
+    precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=ADDED_LATER)
+    """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
+    parameters, the loss, the optimizer and evaluation stay in float32.
+    """
+    accumulate: Annotated[int, Ge(1)] = field(default=1, metadata=ADDED_LATER)
+    """Gradient accumulation: each local step averages the gradients of this many batches. It sees
+    batch_size * accumulate examples, but needs memory for only one batch.
+    """
+    gradient_checkpointing: bool = field(default=False, metadata=ADDED_LATER)
+    """Compute the activations of each block again in the backward pass instead of storing them. This saves memory and
+    costs one more forward pass. The blocks of a custom module are the elements of its ModuleList or Sequential.
+    """
+
+    def __post_init__(self) -> None:
+        """Use the training method's default number of steps if neither steps nor epochs are set."""
+        if self.work.default_steps is not None and self.local_steps is None and self.local_epochs is None:
+            object.__setattr__(self, "local_steps", self.work.default_steps)
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) for conflicting options."""
+        if self.app is None:
+            for key in ("run_config", "train_config"):
+                if getattr(self, key):
+                    yield key, "only applies to a Flower app; set client.app, or remove this key"
+        elif not isinstance(self.work, BuiltInTraining):
+            yield "work", "client.work and client.app both define the local training; remove one of them"
+        for key in (
+            () if self.uses_built_in_training else (*BUILT_IN_STEP_OPTIONS, *(BATCH_OPTIONS if self.app else ()))
+        ):
+            if getattr(self, key) != getattr(LocalTrainingConfig, key):
+                custom = "is not used by client.work, which has its own training step; remove this key"
+                for_app = "does not apply to a Flower app, which has its own options; set them in client.run_config"
+                yield key, for_app if self.app else custom
+        for key in METHOD_OPTIONS:
+            if getattr(self, key) is not None and key not in self.work.extra_keys:
+                methods = " or ".join(name for name, method in get_catalog().items() if key in method.extra_keys)
+                yield key, f"only applies to client.work: {methods}; select that method, or remove this key"
+        if not isinstance(self.work, BuiltInTraining):
+            yield from self.work.find_problems_in(self)
+        if self.local_steps is not None and self.local_epochs is not None:
+            yield "local_epochs", "give local_steps or local_epochs, not both"
+        if self.has_per_step_lr and not self.uses_built_in_training:
+            yield "schedule.by", "a per-step learning rate schedule needs built-in training; set `by: round`"
+        if self.schedule is not None and self.lr_decay != 1.0:
+            yield "schedule", "client.lr_decay and client.schedule both change the learning rate; remove one of them"
+        if len(set(self.augment)) < len(self.augment):
+            yield "augment", f"list each augmentation only once, got {', '.join(self.augment)}"
+
+    def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) if the Flower app in `client.app` is missing or does not accept the given options."""
+        if self.app is None:
+            return
+        try:
+            project = read_project(resolve_path(self.app, folder))
+        except ValueError as error:
+            yield "app", str(error)
+            return
+        if project.client_app_file is None:
+            module = project.client_app.partition(":")[0]
+            yield "app", f"the ClientApp's module {module} was not found in {project.folder}"
+        options = ", ".join(project.options) or "none"
+        for key in self.run_config:
+            if key not in project.options:
+                yield f"run_config.{key}", f"the Flower app has no such option; it has {options}"
+        rate = find_learning_rate_option({**project.options, **self.run_config})
+        lr_key = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
+        for f in fields(self) if lr_key else ():
+            if f.name in ("lr", "lr_decay", "schedule") and getattr(self, f.name) != f.default:
+                yield f.name, f"the Flower app has its own learning rate; set client.{lr_key} instead"
+
+    def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
+        """Return the source files of the Flower app in `client.app`, which are hashed to identify the run."""
+        return {} if self.app is None else {"app": read_project(resolve_path(self.app, folder)).list_source_files()}
+
+    @property
+    def epochs(self) -> int | None:
+        """The number of local epochs, or None if `local_steps` is set."""
+        return None if self.local_steps is not None else (self.local_epochs or 1)
+
+    @property
+    def examples_per_step(self) -> int:
+        """The number of examples in one full local step: the batch size times the number of accumulated batches."""
+        return self.batch_size * self.accumulate
+
+    @property
+    def memory_saving_option(self) -> str | None:
+        """The name of a memory-saving option that is set, such as `accumulate`, or None.
+
+        With such an option, clients train one at a time.
+        """
+        keys = {"precision": "float32", "accumulate": 1, "gradient_checkpointing": False}
+        return next((key for key, default in keys.items() if getattr(self, key) != default), None)
+
+    def count_steps(self, counts: Counts) -> Counts:
+        """Return how many local steps clients with `counts` (C,) examples take in a round.
+
+        >>> LocalTrainingConfig(batch_size=4, drop_last=True).count_steps(np.array([3, 4, 7, 8])).tolist()
+        [1, 1, 1, 2]
+        """
+        if self.local_steps is not None:
+            return np.full(len(counts), self.local_steps, np.int64)
+        # A client with less than a full batch takes one step, and a client without examples takes none.
+        full_batches = np.maximum(counts // self.examples_per_step, np.minimum(counts, 1))
+        return (self.epochs or 1) * (full_batches if self.drop_last else -(-counts // self.examples_per_step))
+
+    def get_lr(self, round: int, step: int = 1) -> float:
+        """Return the learning rate of a local step in a round, both counted from 1.
+
+        >>> LocalTrainingConfig(lr=0.5, lr_decay=0.5).get_lr(3)
+        0.125
+        """
+        if self.schedule is None:
+            return self.lr * self.lr_decay ** (round - 1)
+        return self.schedule.get_lr(self.lr, step if self.schedule.by == "step" else round)
+
+    @property
+    def uses_built_in_training(self) -> bool:
+        """Whether clients use built-in training, rather than `client.work` or a Flower app."""
+        return isinstance(self.work, BuiltInTraining) and self.app is None
+
+    @property
+    def has_constant_lr(self) -> bool:
+        """Whether the clients' learning rate is the same in every round. It may still change within a round."""
+        if self.schedule is None:
+            return self.lr_decay == 1.0 or self.lr == 0.0
+        return self.schedule.by == "step" or self.schedule.kind == "constant"
+
+    @property
+    def has_per_step_lr(self) -> bool:
+        """Whether the learning rate changes within a round."""
+        return self.schedule is not None and self.schedule.by == "step"

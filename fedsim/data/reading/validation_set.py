@@ -1,0 +1,87 @@
+"""The key `validation`: hold out training examples, so that hyperparameters are not tuned on the test set."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fedsim.core import ClientData, ScenarioError
+from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_within_clients, split_client_test_sets
+from fedsim.data.quadratic import QuadraticData
+from fedsim.data.reading.token_windows import OverlappingWindows
+
+MAX_GENERATED_BYTES = 2 << 30
+"""The maximum size in bytes of generated data that is copied into memory to split off a validation set."""
+_CLIENTS_PER_CHUNK = 256
+"""The number of clients whose examples are gathered at a time."""
+
+
+def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitioned:
+    """Return the data with a validation set in place of its test set. No client trains on the validation set.
+
+    Each client holds out a `fraction` of its examples, rounded down and chosen by the seed, and keeps at least one.
+    With overlapping text windows, it holds out its last windows, and the windows that cross the split are dropped.
+    Per-client evaluation also uses the validation examples, in place of the clients' local test sets.
+
+    Raises
+    ------
+    ScenarioError : the dataset has no examples, or no client is large enough to hold one out.
+    """
+    if isinstance(data, QuadraticData):
+        raise ScenarioError("validation: the dataset quadratic has no examples to hold out; remove `validation`")
+    loaded = data if isinstance(data, Partitioned) else _load_into_memory(data)
+    owners = np.repeat(np.arange(loaded.num_clients), loaded.num_examples)
+    sizes = np.floor(loaded.num_examples * fraction + 1e-9)
+    overlap = loaded.overlap if isinstance(loaded, OverlappingWindows) else 0
+    sizes[loaded.num_examples - sizes <= overlap] = 0  # Otherwise no training example would be left.
+    if not sizes.any():
+        raise ScenarioError(
+            f"validation: {fraction:g} of each client's examples (at most {loaded.num_examples.max()}) rounds down to "
+            f"an empty validation set; give a larger share{' or `data.stride`' if overlap else ''}"
+        )
+    if overlap:
+        from_end = loaded.offsets[owners + 1] - np.arange(len(owners))  # It is 1 for each client's last window.
+        is_validation = from_end <= sizes[owners]
+        is_train = from_end > np.where(sizes > 0, sizes + overlap, 0)[owners]
+    else:
+        is_train = np.zeros(len(owners), bool)
+        is_train[hold_out_within_clients(owners, fraction, seed, "validation")] = True
+        is_validation = ~is_train
+    test = loaded.select_examples(loaded.order[is_validation])
+    for array in (test.x, test.y):
+        if isinstance(array, np.ndarray):  # Lazy features have not been read.
+            array.setflags(write=False)
+    return replace(split_client_test_sets(loaded, is_train, is_validation), test=test)
+
+
+def _load_into_memory(data: ClientData) -> Partitioned:
+    """Return any client data as a `Partitioned` with all training examples in memory."""
+    if getattr(data, "own_test", None) is not None:
+        raise ScenarioError(
+            "validation: cannot be used with custom client data that define `own_test`; remove `validation` or "
+            "`own_test`"
+        )
+    counts = data.num_examples
+    sample = data.rows(np.zeros(1, np.int64), np.zeros((1, 1), np.int64))
+    size = int(counts.sum()) * (sample.x.nbytes + sample.y.nbytes)
+    if size > MAX_GENERATED_BYTES:
+        raise ScenarioError(
+            f"validation: the generated data would take {size / 2**30:.1f} GiB in memory; the limit is "
+            f"{MAX_GENERATED_BYTES >> 30} GiB, so use fewer clients or remove `validation`"
+        )
+    x: list[Any] = []
+    y: list[Any] = []
+    for first in range(0, data.num_clients, _CLIENTS_PER_CHUNK):
+        clients = np.arange(first, min(first + _CLIENTS_PER_CHUNK, data.num_clients))
+        positions = np.arange(max(1, int(counts[clients].max())))
+        rows = data.rows(clients, np.broadcast_to(positions, (len(clients), len(positions))))
+        is_present = positions < counts[clients][:, None]
+        x.append(rows.x[is_present])
+        y.append(rows.y[is_present])
+    owners = np.repeat(np.arange(data.num_clients), counts)
+    empty = x[0][:0], y[0][:0]
+    return build_partitioned(
+        np.concatenate(x), np.concatenate(y), owners, data.num_clients, data.num_classes, test=empty
+    )

@@ -1,0 +1,97 @@
+"""Compute the metrics of a gossip round. Nothing here affects training."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from fedsim.clients.evaluation import rename_to_metrics
+from fedsim.clients.gossip.merge import TensorSlices
+from fedsim.clients.gossip.node import GossipSettings
+from fedsim.core import Layout
+from fedsim.core.sums import sum_statistics_exactly
+from fedsim.engine.round.metrics import compute_participation_metrics
+from fedsim.participation.simulator import RoundAttendance
+from fedsim.server.base import sum_in_order
+from fedsim.server.gossip import GossipReply, GossipRoundResult
+
+PER_TENSOR_METRICS = (
+    ("variance_before", "clients", "variance_before"),
+    ("variance_trained", "clients", "variance_trained"),
+    ("variance_merged", "merged", "variance_merged"),
+    ("factor", "merged", "correction_factor"),
+)
+"""The gossip metrics that are reported per tensor, as (key in the replies, count to divide by, metric name)."""
+
+
+def compute_gossip_metrics(
+    outcome: GossipRoundResult, attendance: RoundAttendance, layout: Layout, plan: GossipSettings
+) -> dict[str, float]:
+    """Return the metrics of one round of gossip."""
+    statistics = sum_statistics_exactly(reply.values["statistics"] for reply in outcome.train_replies)
+    clients = statistics.get("clients", 0.0)
+    exchange = outcome.exchange
+    num_sent = exchange.attempted - exchange.dropped
+    tensors = TensorSlices.from_layout(layout, plan.tensors)
+    statistics_bytes = 16 * len(tensors.names) if plan.restores_variance or plan.reports_variance else 0
+    values = {
+        **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
+        "messages": float(2 * (len(outcome.train_replies) + len(outcome.merge_replies))),
+        "bytes_down": float(outcome.bytes_down),
+        "bytes_up": float(sum(reply.nbytes for reply in (*outcome.train_replies, *outcome.merge_replies))),
+        "messages_attempted": float(exchange.attempted),
+        "messages_dropped": float(exchange.dropped),
+        "messages_delivered": float(exchange.delivered),
+        "messages_in_flight": float(exchange.in_flight),
+        "bytes_exchanged": float(num_sent * (layout.nbytes + statistics_bytes)),
+    }
+    if clients:
+        values["train_loss"] = statistics["loss"] / clients
+    return values | _compute_tensor_metrics(outcome, tensors, int(clients))
+
+
+def _compute_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
+    """Return the metrics of gossip's variance correction per tensor: means over clients, and the largest factor."""
+    replies = (*outcome.train_replies, *outcome.merge_replies)
+    counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}
+    values: dict[str, float] = {}
+    for key, count_key, metric in PER_TENSOR_METRICS:
+        sums = sum_in_order([reply.values[key] for reply in replies if key in reply.values])
+        if sums is not None and counts[count_key]:
+            values |= {
+                f"{metric}.{name}": float(v) / counts[count_key] for name, v in zip(tensors.names, sums, strict=True)
+            }
+    largest = [reply.values["factor_max"] for reply in outcome.merge_replies if "factor_max" in reply.values]
+    if largest and counts["merged"]:
+        max_factors = np.max(np.array(largest), axis=0)
+        values |= {
+            f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, max_factors, strict=True)
+        }
+    vanished = sum_in_order([reply.values["vanished"] for reply in outcome.merge_replies if "vanished" in reply.values])
+    if vanished is not None:
+        values["num_degenerate"] = float(vanished.sum())
+    return values
+
+
+def compute_evaluation_metrics(replies: Sequence[GossipReply], num_clients: int) -> dict[str, float]:
+    """Return a gossip run's evaluation metrics: those of the mean model, and statistics over the clients' models."""
+    mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
+    values = rename_to_metrics(mean)
+    values["consensus_distance"] = sum(float(reply.values["distance"]) for reply in replies) / num_clients
+    accuracy = np.concatenate([reply.arrays.get("accuracy", np.zeros(0)) for reply in replies])
+    loss = np.concatenate([reply.arrays.get("loss", np.zeros(0)) for reply in replies])
+    if len(loss):
+        values["node_loss_mean"] = float(loss.mean())
+    if len(accuracy):
+        low, median, high = np.quantile(accuracy, [0.1, 0.5, 0.9])
+        values |= {
+            "node_accuracy_mean": float(accuracy.mean()),
+            "node_accuracy_std": float(accuracy.std()),
+            "node_accuracy_min": float(accuracy.min()),
+            "node_accuracy_q10": float(low),
+            "node_accuracy_median": float(median),
+            "node_accuracy_q90": float(high),
+            "node_accuracy_max": float(accuracy.max()),
+        }
+    return values

@@ -1,0 +1,322 @@
+"""Compute the metrics of a round and the per-client totals of a run.
+
+Nothing here draws random numbers or affects training.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import isnan, sqrt
+from sys import float_info
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
+from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
+from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
+from fedsim.core.messages import PAYLOAD_BYTES
+from fedsim.core.state import SAVED_AS
+from fedsim.models.lora.factors import AdapterLayout
+from fedsim.participation.simulator import RoundAttendance
+from fedsim.server.base import RoundResult
+from fedsim.server.lora import compute_relative_error
+
+Arrays = dict[str, npt.NDArray[Any]]
+CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host")
+"""The kinds of client failure that count in `num_crashed`. The other kinds are lost messages."""
+
+
+def compute_participation_metrics(
+    cohort: Cohort, failures: Sequence[Failure], attendance: RoundAttendance
+) -> dict[str, float]:
+    """Return a round's client counts by metric name: how many were invited, took part, failed or were late."""
+    crashed = sum(failure.kind in CRASH_KINDS for failure in failures)
+    values = {
+        "cohort_size": float(len(cohort)),
+        "empty_round": float(len(cohort) == 0),
+        "num_invited": float(len(attendance.scheduled)),
+        "num_crashed": float(crashed),
+        "num_lost": float(len(failures) - crashed),
+    }
+    if attendance.arrivals is not None:
+        values["num_late"] = float(len(attendance.arrivals.late))
+        values["num_surplus"] = float(len(attendance.arrivals.surplus))
+    return values
+
+
+def compute_round_metrics(
+    outcome: RoundResult,
+    totals: RunTotals,
+    traffic: Mapping[str, float],
+    attendance: RoundAttendance,
+    rule: Strategy,
+    population: Population,
+    params: Parameters,
+) -> dict[str, float]:
+    """Return the metrics of one training round."""
+    statistics = outcome.cohort.statistics
+    clients = statistics.get("clients", 0.0)
+    values = {
+        **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
+        # In float32, the squares overflow long before the parameters do.
+        "params_norm": sqrt(compute_squared_norm(params.astype(np.float64))),
+        "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
+    }
+    if outcome.coefficients is not None:  # Only a rule that is linear in the clients' updates has coefficients.
+        values["objective_tv"] = totals.compute_total_variation(population.weights)
+    if outcome.lora_error is not None:
+        values["aggregation_error"] = compute_relative_error(outcome.lora_error)
+    if clients:
+        if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
+            values["train_loss"] = statistics["loss"] / clients
+        values |= average_custom_metrics(statistics)
+        if outcome.cohort_sum is not None:
+            values["update_variance"] = compute_update_variance(
+                clients, statistics["delta_square"], outcome.cohort_sum / clients
+            )
+    values |= traffic
+    values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
+    # The model is sent once per node, regardless of how many of its clients train.
+    values["wire_bytes"] = float(count_reply_bytes(outcome.replies) + len(outcome.replies) * params.nbytes)
+    if attendance.arrivals is not None:
+        values["virtual_s"] = totals.virtual_s
+    if outcome.cohort.delays is not None and len(outcome.cohort):
+        values["staleness_mean"] = float(outcome.cohort.delays.mean())
+        values["staleness_max"] = float(outcome.cohort.delays.max())
+    if totals.staleness is not None:
+        values["client_updates"] = float(totals.staleness.sum())
+    if rule.stores_updates:
+        ages = totals.compute_memory_ages(outcome.cohort.round)
+        values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
+        values["memory_age_max"] = float(ages.max(initial=0))
+    values |= outcome.diagnostics.values
+    if WEIGHT in outcome.diagnostics.vectors:
+        values |= compute_weight_metrics(outcome.diagnostics, population)
+    return values
+
+
+def average_custom_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics that custom client code reports, each averaged over the clients that report it.
+
+    >>> average_custom_metrics({f"{METRIC_SUM_PREFIX}accuracy": 1.5, f"{METRIC_COUNT_PREFIX}accuracy": 2.0})
+    {'client.accuracy': 0.75}
+    """
+    names = [name.removeprefix(METRIC_SUM_PREFIX) for name in statistics if name.startswith(METRIC_SUM_PREFIX)]
+    return {
+        f"client.{name}": statistics[f"{METRIC_SUM_PREFIX}{name}"] / statistics[f"{METRIC_COUNT_PREFIX}{name}"]
+        for name in names
+    }
+
+
+def count_reply_bytes(replies: Iterable[Reply]) -> int:
+    """Return the total size of the arrays in the nodes' replies, in bytes."""
+    return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
+
+
+def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
+    """Return the bias and variance of a strategy's estimates of the clients' inverse participation probabilities.
+
+    The result is empty if the true probabilities are unknown.
+    """
+    if population.probabilities is None:
+        return {}
+    relative = diagnostics.vectors[WEIGHT] * population.probabilities
+    return {
+        "weight_bias": float(relative.mean() - 1.0),
+        "weight_variance": float(((relative - relative.mean()) ** 2).mean()),
+    }
+
+
+@dataclass(frozen=True)
+class InverseProbabilityTotals:
+    """Running sums for a strategy, such as FedAU, that weights each client by an estimate of its inverse probability.
+
+    Attributes
+    ----------
+    rounds : the number of rounds so far.
+    total, square : (N,) the sum of each client's weights over these rounds, and the sum of their squares.
+    cutoffs : (N,) how often each client's weight was capped.
+    """
+
+    rounds: int
+    total: Vector
+    square: Vector
+    cutoffs: Ids
+
+    def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> InverseProbabilityTotals:
+        """Return the sums with one more round, given each client's weight in that round and whether it was capped."""
+        return InverseProbabilityTotals(
+            self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff
+        )
+
+    def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
+        """Return per-client metrics of the estimated weights: mean, variance, times capped and, if known, the bias."""
+        count = max(1, self.rounds)
+        mean = self.total / count
+        vectors: Arrays = {
+            "weight_mean": mean,
+            "weight_variance": np.maximum(0.0, self.square / count - mean**2),  # Rounding can make it negative.
+            "cutoff_hits": self.cutoffs,
+        }
+        return vectors if probabilities is None else vectors | {"weight_bias": mean - 1.0 / probabilities}
+
+
+@dataclass(frozen=True)
+class RunTotals:
+    """The statistics that accumulate over the rounds of a run, such as the traffic and each client's total weight.
+
+    Attributes
+    ----------
+    last_seen : (N,) the last round in which each client took part; 0 means never.
+    effective_weights : (N,) the sum of the coefficients with which each client's updates entered the global model,
+        whether fresh, stored or part of a running mean. It shows which objective the run really optimized.
+    virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
+    weights : the sums of a rule that estimates inverse participation probabilities, otherwise None.
+    unfetched_base_rank : (N,) the total rank of the changes to the LoRA base weights that each client has yet to
+        download, or None.
+    staleness : with an asynchronous server, the number of aggregated updates with staleness 0, 1, 2 and so on.
+    """
+
+    last_seen: npt.NDArray[np.int64]
+    effective_weights: Vector = field(metadata={SAVED_AS: "effective"})
+    virtual_s: float = 0.0
+    traffic_bytes: float = 0.0
+    weights: InverseProbabilityTotals | None = None
+    unfetched_base_rank: Ids | None = field(default=None, metadata={SAVED_AS: "missed"})
+    staleness: Ids | None = None
+
+    @staticmethod
+    def create_initial(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
+        """Return a run's statistics before round 1. `diagnostics` shows if the strategy estimates client weights."""
+        zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
+        return RunTotals(
+            counts,
+            zeros,
+            weights=InverseProbabilityTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None,
+        )
+
+    def add_round(self, outcome: RoundResult, attendance: RoundAttendance, traffic: Mapping[str, float]) -> RunTotals:
+        """Return the run's statistics with a round added. `traffic` holds the round's bytes in each direction."""
+        cohort = outcome.cohort
+        effective_weights = (
+            self.effective_weights.copy()
+        )  # States are immutable, because a rollback needs the earlier totals.
+        if outcome.coefficients is not None:
+            if outcome.coefficients.stale is not None:
+                # A client that never took part has no memory, so its coefficient had no effect.
+                effective_weights += np.where(self.last_seen > 0, outcome.coefficients.stale, 0.0)
+            np.add.at(
+                effective_weights, cohort.clients, outcome.coefficients.fresh
+            )  # A client can be in a buffer twice.
+        last_seen = self.last_seen.copy()
+        last_seen[cohort.clients] = cohort.round
+        weights, diagnostics = self.weights, outcome.diagnostics.vectors
+        if weights is not None:
+            weights = weights.add_round(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
+        unfetched_base_rank = self.unfetched_base_rank
+        rank = 0 if outcome.lora_error is None else outcome.lora_error.base_rank
+        if rank or unfetched_base_rank is not None:
+            unfetched_base_rank = (
+                np.zeros_like(last_seen) if unfetched_base_rank is None else unfetched_base_rank.copy()
+            )
+            if outcome.extra_bytes is not None:  # Otherwise nothing was sent.
+                unfetched_base_rank[attendance.scheduled] = 0
+            unfetched_base_rank += rank
+        staleness = self.staleness
+        if cohort.delays is not None:
+            before = np.zeros(0, np.int64) if staleness is None else staleness
+            staleness = np.bincount(cohort.delays, minlength=len(before))
+            staleness[: len(before)] += before
+        return RunTotals(
+            last_seen,
+            effective_weights,
+            self.virtual_s + (attendance.arrivals.seconds if attendance.arrivals else 0.0),
+            self.traffic_bytes + sum(traffic.values()),
+            weights,
+            unfetched_base_rank,
+            staleness,
+        )
+
+    def compute_memory_ages(self, round: int) -> npt.NDArray[np.int64]:
+        """Return the age, in rounds, of each client's stored update. Clients without one are left out."""
+        seen = self.last_seen[self.last_seen > 0]
+        return round - seen
+
+    def compute_total_variation(self, target: Vector) -> float:
+        """Return the total variation distance between the clients' actual and intended weights in the objective.
+
+        A distance of 0 means that uneven participation has not biased the objective.
+        """
+        total_weight = self.effective_weights.sum()
+        if total_weight <= 0:
+            return 0.0
+        return float(0.5 * np.abs(self.effective_weights / total_weight - target).sum())
+
+    def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
+        """Return the metrics that are arrays, such as each client's effective weight and the histogram of staleness."""
+        total_weight = self.effective_weights.sum()
+        vectors: Arrays = {
+            "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights
+        }
+        if rule.stores_updates:
+            vectors["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
+        if self.staleness is not None:
+            vectors["staleness_histogram"] = self.staleness
+        return vectors | (
+            self.weights.build_client_vectors(population.probabilities) if self.weights is not None else {}
+        )
+
+
+def compute_traffic(
+    outcome: RoundResult,
+    attendance: RoundAttendance,
+    adapters: AdapterLayout | None = None,
+    unfetched_base_rank: Ids | None = None,
+) -> dict[str, float]:
+    """Return the bytes that a round sends down (the model to each invited client) and up (the participants' updates).
+
+    A drift correction's extra vectors are included. Compressed uploads are counted by the nodes that encode them. A
+    round of only local training has no traffic. With LoRA `adapters`, invited clients also download the changes to the
+    base weights since their last round. `unfetched_base_rank` (N,) gives the rank of those changes.
+    """
+    if outcome.extra_bytes is None:
+        return {"bytes_down": 0.0, "bytes_up": 0.0}
+    down, up = (attendance.model_bytes + extra for extra in outcome.extra_bytes)
+    compressed_bytes = outcome.cohort.statistics.get(PAYLOAD_BYTES)
+    uploaded = len(outcome.cohort) * up if compressed_bytes is None else compressed_bytes
+    base_bytes = (
+        0
+        if adapters is None or unfetched_base_rank is None
+        else adapters.count_base_download_bytes(unfetched_base_rank[attendance.scheduled])
+    )
+    return {"bytes_down": float(len(attendance.scheduled) * down + base_bytes), "bytes_up": float(uploaded)}
+
+
+def compute_squared_norm(vector: npt.NDArray[np.float64]) -> float:
+    """Return ||vector||^2. This avoids BLAS, whose rounding depends on the number of threads.
+
+    >>> compute_squared_norm(np.array([3.0, 4.0]))
+    25.0
+    """
+    return float(np.einsum("i,i->", vector, vector))
+
+
+def compute_update_variance(count: float, square_norms: float, mean: npt.NDArray[np.float64]) -> float:
+    """Return the variance of the clients' updates from their number, their summed squared norms and their mean (d,).
+
+    For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
+    The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
+    The variance of no updates is 0.
+
+    >>> compute_update_variance(2, 0.0 + 4.0, np.array([1.0]))
+    1.0
+    """
+    if count == 0:
+        return 0.0
+    mean_square = square_norms / count
+    variance = mean_square - compute_squared_norm(mean)
+    noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
+    return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

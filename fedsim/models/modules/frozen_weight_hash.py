@@ -1,0 +1,77 @@
+"""Hash a model's frozen tensors, which a run depends on but does not store in its checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedsim.core import Layout
+from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.models.modules.buffers import DIRECTLY_STORED_DTYPES
+from fedsim.plugins.object_state import is_user_object
+
+
+def compute_frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
+    """Return the SHA-256 of the frozen tensors of a newly built module, or None if it has no such tensors.
+
+    A module may load these tensors from a file or a model hub that the scenario does not mention.
+    """
+    tensors = dict(_iterate_frozen_tensors(module, layout))
+    digest = sha256()
+    for name, tensor in sorted(tensors.items()):
+        digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
+        for part in _split_into_dense_tensors(tensor.detach().cpu()):
+            digest.update(part.reshape(-1).contiguous().view(torch.uint8).numpy().data)
+    return digest.hexdigest() if tensors else None
+
+
+def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors that checkpoints omit: frozen parameters, initial buffers, and tensors in plain attributes."""
+    yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
+    for name, value in module.named_buffers():
+        # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
+        relative = value.dtype not in DIRECTLY_STORED_DTYPES and not name.endswith("num_batches_tracked")
+        if relative or name not in layout.buffers.names:
+            yield name, value
+    seen: dict[int, object] = {id(one): one for one in (*module.modules(), *module.parameters(), *module.buffers())}
+    for path, layer in module.named_modules():
+        for key, value in vars(layer).items():
+            if key not in BUILTIN_MODULE_ATTRIBUTES:
+                yield from _find_unregistered_tensors(f"{path}.{key}" if path else key, value, seen)
+
+
+def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors and arrays in an attribute, also inside containers, unregistered modules and user objects.
+
+    `seen` holds the objects to skip by id, and gains those that are visited.
+    """
+    if id(value) in seen or isinstance(value, str | int | float | None):
+        return
+    seen[id(value)] = value
+    if isinstance(value, Tensor):
+        # Other tensors that require grad are computed from the trainable parameters.
+        if (isinstance(value, nn.Parameter) or not value.requires_grad) and not value.is_meta:
+            yield name, value
+    elif isinstance(value, np.ndarray):
+        if value.dtype.kind in "biufc":
+            # The array's own hash stands in for it, because a tensor would be a copy of a possibly huge mapped file.
+            content = sha256(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data).digest()
+            yield f"{name} {value.dtype} {value.shape}", torch.tensor(list(content))
+    elif isinstance(value, dict | list | tuple):
+        items = value if isinstance(value, dict) else dict(enumerate(value))
+        for index, (key, item) in enumerate(items.items()):
+            # The text of other keys may contain a memory address.
+            yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else index}", item, seen)
+    elif isinstance(value, nn.Module) or is_user_object(value):
+        yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
+
+
+def _split_into_dense_tensors(tensor: Tensor) -> tuple[Tensor, ...]:
+    if tensor.layout != torch.strided:
+        sparse = tensor.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
+        return sparse.indices(), sparse.values()
+    return (tensor.dequantize() if tensor.is_quantized else tensor.resolve_conj().resolve_neg(),)

@@ -1,0 +1,80 @@
+"""Load initial weights from a safetensors file."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load
+from torch import nn
+
+from fedsim.core import ScenarioError
+from fedsim.models.initialization import WeightsFile
+
+
+def load_initial_weights(module: nn.Module, weights: WeightsFile) -> None:
+    """Load a module's parameters and persistent buffers from a safetensors file.
+
+    Raises
+    ------
+    ScenarioError : the file is not in safetensors format, or its names or shapes differ from the module's. The error
+        lists every difference.
+    """
+    prefix = f"model.init.file: {weights.file}"
+    assert weights.content is not None, "the main process reads the file before it builds the module"
+    try:
+        saved = load(weights.content)
+    except SafetensorError as error:
+        raise ScenarioError(f"{prefix} is not a safetensors file: {error}") from error
+    wanted = module.state_dict(keep_vars=True)
+    names = match_state_dict_names(saved, wanted)
+    loaded = {names[name]: value for name, value in saved.items()}
+    # A tied tensor needs only one of its names. The format cannot store sparse tensors.
+    needed = {id(value): name for name, value in reversed(wanted.items()) if value.layout == torch.strided}
+    present = {id(wanted[name]) for name in loaded if name in wanted}
+    lines = [f"lacks {name}" for key, name in reversed(needed.items()) if key not in present]
+    lines += [f"holds {name}, which the model does not have" for name in loaded if name not in wanted]
+    lines += [
+        f"holds {name} of shape {tuple(value.shape)}, but the model expects shape {tuple(wanted[name].shape)}"
+        for name, value in loaded.items()
+        if name in wanted and value.shape != wanted[name].shape
+    ]
+    if lines:
+        raise ScenarioError("\n".join(f"{prefix} {line}" for line in lines))
+    with torch.no_grad():
+        for name, value in loaded.items():
+            if wanted[name].layout == torch.strided:
+                wanted[name].copy_(value)
+            else:
+                wanted[name].copy_(value.to_sparse(layout=wanted[name].layout))
+
+
+def match_state_dict_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+    """Map each tensor name in a weights file to the module's name for it. A name without a match maps to itself.
+
+    `DataParallel` and `DistributedDataParallel` add `module.` to the names of the module that they wrap, and
+    `torch.compile` adds `_orig_mod.`. Either side may have been wrapped, as a whole or in parts. An exact match takes
+    precedence, and an ambiguous match is not used.
+
+    >>> match_state_dict_names(["module._orig_mod.fc.weight", "module.extra"], ["fc.weight"])
+    {'module._orig_mod.fc.weight': 'fc.weight', 'module.extra': 'module.extra'}
+    """
+    for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
+        if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
+            return {name: name.removeprefix(prefix) for name in saved}
+    saved_names, module_names = _map_unwrapped_names(saved), _map_unwrapped_names(wanted)
+    matches = {
+        name: module_names[bare] for bare, name in saved_names.items() if bare in module_names and name not in wanted
+    }
+    return {name: matches.get(name, name) for name in saved}
+
+
+def _map_unwrapped_names(names: Collection[str]) -> dict[str, str]:
+    """Map tensor names with `module.` and `_orig_mod.` removed to the full names. Ambiguous names are left out."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        *path, key = name.split(".")
+        bare = ".".join([*(part for part in path if part not in ("module", "_orig_mod")), key])
+        groups.setdefault(bare, []).append(name)
+    return {bare: group[0] for bare, group in groups.items() if len(group) == 1}

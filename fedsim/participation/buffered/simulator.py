@@ -1,0 +1,48 @@
+"""Present each step of an asynchronous server to the training loop as if it were a round."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from fedsim.participation.buffered.jobs import (
+    ArrivalSchedule,
+    ScheduleCursor,
+    add_step_to_hash,
+    hash_arrivals,
+    list_clients,
+)
+from fedsim.participation.clock import RoundArrivals
+from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance, ScheduleHash
+
+
+@dataclass(kw_only=True)
+class BufferedParticipationSimulator(ParticipationSimulator):
+    """Provides the participants of each step of an asynchronous server. A client can appear twice in one step."""
+
+    schedule: ArrivalSchedule
+    max_staleness: int | None = None
+
+    @cached_property
+    def cursor(self) -> ScheduleCursor:
+        """The cursor that tracks the current server step and the clients that are still training."""
+        return ScheduleCursor(self.schedule, self.max_staleness)
+
+    def compute_attendance(self, round: int) -> RoundAttendance:
+        """Return the clients that started training since the previous server step, and those that finished."""
+        step = self.cursor.move_to(round)
+        late = list_clients(tuple(job for job in step.dropped if job.loss in ("", "deadline")))
+        arrivals = RoundArrivals(
+            step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_step_time_s
+        )
+        return RoundAttendance(round, np.sort(list_clients(step.dispatched)), arrivals, self.model_bytes)
+
+    def compute_running_hash(self, rounds: int) -> ScheduleHash:
+        """Return a running hash of the client arrivals in the first `rounds` server steps."""
+        return hash_arrivals(self.schedule, rounds)
+
+    def add_to_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
+        """Add the client arrivals of one server step to the running hash of the schedule."""
+        add_step_to_hash(running, self.cursor.move_to(attendance.round))

@@ -1,0 +1,161 @@
+"""Warnings about valid but probably unintended settings: runs without participants, and options without effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import prod
+
+from fedsim.compression.none import NoCompression
+from fedsim.core import EnvironmentInfo, Problem, Strategy
+from fedsim.data.table import Table
+from fedsim.data.text import Text
+from fedsim.scenario.checks.no_participants import explain_no_updates
+from fedsim.scenario.checks.triggers import get_defaults
+from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.sections import MemoryOptions
+from fedsim.scenario.tree import find_nearest_node
+
+
+def explain_missing_participants(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
+    """Explain why a scenario would run without any participating client, if that is certain.
+
+    Parameters
+    ----------
+    scenario : the scenario to check.
+    num_clients : the number of clients in the loaded data. It is used if the scenario does not give the number.
+
+    Returns
+    -------
+    The responsible section of the scenario and the reason, or None if a client may take part.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}, "participation": {"kind": "schedule", "cohorts": [[]]}})
+    >>> explain_missing_participants(scenario)
+    ('participation', 'every listed cohort is empty')
+    """
+    count = num_clients if scenario.num_clients is None else scenario.num_clients
+    # A buffered server waits for its updates, however many rounds that takes. Another check rejects it if none arrive.
+    if count is None or scenario.buffered_server is not None:
+        return None
+    world = EnvironmentInfo(scenario.seed, count, folder=scenario.folder)
+    steps = scenario.client.local_steps
+    return explain_no_updates(scenario.participation, scenario.devices, steps, world, scenario.rounds)
+
+
+def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, reason) for each option that has no effect in this scenario."""
+    probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
+    if probe is not None and probe.every > scenario.rounds:
+        yield ("probe", "every"), f"the probe never runs, because the run ends after {scenario.rounds} rounds"
+    if isinstance(uplink, NoCompression) and uplink.feedback != "none":
+        yield ("uplink", "feedback"), "has no effect, because codec is none"
+    inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
+    has_client_state = inner is not None and (inner.memories or inner.get_correction() is not None)
+    if not (rule.remembers or has_client_state or uplink or probe or scenario.compare):
+        for key, default in get_defaults(MemoryOptions).items():
+            # The states of a personalization method use the same storage tier, but are always float32.
+            if getattr(scenario.memory, key) != default and not (key == "tier" and scenario.personalization):
+                yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
+    if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
+        yield ("stop", "worse_than"), f"has no effect, because the run ends after {scenario.rounds} rounds"
+    if stop is not None and stop.patience is not None:
+        every = scenario.evaluate.every if str(stop.metric).startswith("test_") else 1
+        num_evaluations = (scenario.rounds - 1) // every + len(stop.worse_than or ())
+        if stop.patience > num_evaluations:
+            yield (
+                ("stop", "patience"),
+                f"has no effect, because there are only {num_evaluations} evaluations between the first and the last",
+            )
+    yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
+    yield from _find_server_mismatches(scenario)
+
+
+def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, warning) for settings that act unexpectedly with a synchronous or an asynchronous server."""
+    server, rule = scenario.buffered_server, scenario.strategy.rule
+    trace_s = getattr(scenario.participation, "round_s", None)
+    if server is None:
+        if rule is not None and rule.asynchronous:
+            text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
+            yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
+    elif server.is_simulated and isinstance(trace_s, int | float) and trace_s != server.round_s:
+        text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
+        yield ("participation", "round_s"), f"{text}; set server.round_s to the same value to replay it in real time"
+    elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
+        yield ("devices", "deadline_s"), "has no effect, because `server.arrivals` lists the updates that arrive"
+
+
+def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
+    """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
+    divides_by = getattr(rule, "normalise", "inverse_probability")
+    if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
+        yield "probabilities", f"is for `normalise: inverse_probability` and has no effect with {divides_by}"
+
+
+def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, reason) for each option without effect in the entries of `compare:`."""
+    variants = scenario.origin.variants if scenario.origin is not None else ()
+    for variant in variants:
+        for path, text in _find_ineffective_options(variant.scenario):
+            if ".".join(path) in variant.overridden_keys:
+                yield ("compare", str(variant.position), *path), text
+    rules, taken = scenario.compare or (), {variant.position for variant in variants}
+    indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
+    for index, rule in zip(indices, rules, strict=False):
+        yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
+
+
+def _has_character_tokens(data: object) -> bool:
+    """Return whether a text dataset uses one token ID per character."""
+    return not data.is_token_id_file if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
+
+
+def _find_ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield a warning if a scenario has a `sweep:` section, which a single run ignores."""
+    search = scenario.origin.search if scenario.origin is not None else None
+    if scenario.sweep or search is not None:
+        count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.options.trials
+        unit = "runs" if search is None else "trials"
+        yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {unit}"
+
+
+def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[Problem]:
+    """Yield a warning, with its location, for each setting that is valid but probably unintended.
+
+    Parameters
+    ----------
+    scenario : the scenario to check.
+    single_run : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
+
+    Yields
+    ------
+    One `Problem` per warning, with the file, line and key of the setting.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> list(find_warnings(scenario))
+    []
+    """
+    if scenario.origin is None:
+        return
+    empty_run = explain_missing_participants(scenario)
+    notices = list(_find_ineffective_options(scenario))
+    notices += _find_ignored_sweep(scenario) if single_run else _find_ineffective_compare_options(scenario)
+    if isinstance(scenario.data, Table):
+        in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
+        notices += [(("data", key), text) for key, text in in_table]
+    if scenario.model.name == "huggingface" and _has_character_tokens(scenario.data):
+        text = "the model gets one id per character, not the ids of its own tokenizer"
+        notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))
+    if empty_run is not None:
+        section, reason = empty_run
+        notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {reason}"))
+    for path, text in notices:
+        location, origin = find_nearest_node(scenario.origin.tree, path).location, scenario.origin
+        yield Problem(location.file or origin.file, location.line, location.column, ".".join(path), f"warning: {text}")

@@ -1,0 +1,184 @@
+"""Compute a scenario's hash, which covers all settings and input file contents that can change its results."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from hashlib import sha256
+from typing import Any
+
+from fedsim.core.config.inputs import HashedInput, hash_input, iterate_input_files
+from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.errors import ScenarioError
+from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
+from fedsim.scenario.sources import add_source_locations
+
+NOT_HASHED = frozenset(
+    {
+        "name",
+        "rounds",
+        "evaluate",
+        "engine",
+        "metrics",
+        "checkpoint",
+        "on_divergence",
+        "stop",
+        "probe",
+        "folder",
+        "origin",
+        *STUDY_SECTIONS,
+    }
+)
+"""The scenario sections that do not affect the result of a round, and are left out of the scenario hash. Three of their
+settings are added separately: `engine.nodes`, `evaluate.held_out`, and `memory.of` if the learning rate changes."""
+
+
+def hash_input_files(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
+    """Hash the content of every input file of a scenario.
+
+    Parameters
+    ----------
+    scenario : the scenario whose files are read.
+    known : the inputs that a stored run recorded, if the result will be compared with that run.
+
+    Returns
+    -------
+    One entry per file, with its scenario key and its SHA-256.
+
+    Raises
+    ------
+    ScenarioError : a file cannot be read. The error gives the location of its key.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict
+    >>> hash_input_files(from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                        "model": {"name": "linear"}}))
+    ()
+    """
+    sections = {f.name: getattr(scenario, f.name) for f in fields(scenario) if f.name not in NOT_HASHED}
+    try:
+        inputs = tuple(hash_input(file, known) for file in iterate_input_files(sections, scenario.folder))
+    except ScenarioError as error:
+        raise add_source_locations(scenario, error) from error
+    # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
+    recorded = {(item.key, item.role) for item in known}
+    return tuple(
+        item for item in inputs if not recorded or item.key != ("client", "app") or (item.key, item.role) in recorded
+    )
+
+
+def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = None) -> str:
+    """Return a SHA-256 hash of all settings and input files that can change the result of a round.
+
+    Parameters
+    ----------
+    scenario : the scenario to hash.
+    inputs : the scenario's input files, already hashed. With None, they are read. With `()`, the file names are hashed
+        instead of the contents, as in release 0.1.
+
+    Returns
+    -------
+    The hash as 64 hexadecimal digits.
+
+    Raises
+    ------
+    ScenarioError : an input file cannot be read.
+
+    Examples
+    --------
+    >>> from fedsim.scenario import from_dict, override
+    >>> scenario = from_dict({"name": "demo", "rounds": 5, "data": {"dataset": "digits", "clients": 4},
+    ...                       "model": {"name": "linear"}})
+    >>> scenario_hash(scenario) == scenario_hash(override(scenario, ["rounds=50"]))
+    True
+    """
+    return _hash_settings(_collect_hashed_settings(scenario, inputs))
+
+
+def list_compatible_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
+    """Return all hashes under which this or an earlier release may have stored a run of a scenario.
+
+    They are the current hash, the hash of file names instead of contents, and the hash of release 0.1.
+    """
+    by_name = _collect_hashed_settings(scenario, ())
+    release_0_1 = dict(by_name)
+    if scenario.devices is not None and scenario.devices.batch_size is None:  # Release 0.2 added this key to the hash.
+        release_0_1["devices"] = {key: value for key, value in by_name["devices"].items() if key != "batch_size"}
+    return scenario_hash(scenario, inputs), _hash_settings(by_name), _hash_settings(release_0_1)
+
+
+def _hash_settings(settings: Mapping[str, Any]) -> str:
+    return sha256(json.dumps(settings, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInput] | None) -> dict[str, Any]:
+    plain = serialize_config_value(scenario, later=False)
+    # Null sections are left out, so that a new section changes no stored hash.
+    mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
+    loss = mapping.pop("task", {}).get("loss")  # Metrics do not affect training.
+    mapping |= {} if loss is None else {"task": {"loss": loss}}
+    files = hash_input_files(scenario) if inputs is None else inputs
+    replace_paths_with_hashes(mapping, [item for item in files if item.key[:2] != ("task", "metrics")])
+    clients = scenario.num_clients
+    # Sums are added node by node, so the number of nodes affects rounding.
+    mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.count_nodes(clients)
+    mapping |= {} if scenario.evaluate.held_out is None else {"held_out": scenario.evaluate.held_out}
+    has_error_feedback = scenario.uplink is not None and scenario.uplink.feedback != "none"
+    rescaled = (scenario.strategy.remembers or has_error_feedback) and scenario.rescales_stored_updates
+    mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})
+    return mapping
+
+
+def replace_paths_with_hashes(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
+    """Replace the paths of input files in a scenario mapping with the hashes of their contents, in place.
+
+    Parameters
+    ----------
+    mapping : a scenario as dicts and lists, as `to_mapping` returns it.
+    inputs : the hashed input files, as `hash_input_files` returns them.
+
+    Examples
+    --------
+    >>> from types import SimpleNamespace
+    >>> mapping = {"data": {"path": "a.npz"}}
+    >>> replace_paths_with_hashes(mapping, [SimpleNamespace(key=("data", "path"), role="", sha256="9f86")])
+    >>> mapping
+    {'data': {'path': {'sha256': '9f86'}}}
+    """
+    for item in inputs:
+        container, last = find_parent_container(mapping, item.key)
+        if not item.role:
+            container[last] = {"sha256": item.sha256}
+        elif isinstance(container[last], Mapping):
+            container[last][item.role] = item.sha256
+        else:
+            container[last] = {item.role: item.sha256}
+
+
+def find_parent_container(mapping: Mapping[str, Any], key: Sequence[str]) -> tuple[Any, Any]:
+    """Find the dict or list that directly contains a nested value, so that the value can be replaced.
+
+    Parameters
+    ----------
+    mapping : nested dicts and lists.
+    key : the path to the value. List indices are given as strings.
+
+    Returns
+    -------
+    The container, and the value's key or index in it.
+
+    Raises
+    ------
+    LookupError : a dict or list on the path does not exist.
+
+    Examples
+    --------
+    >>> find_parent_container({"a": [{"b": 1}]}, ("a", "0", "b")), find_parent_container({"a": [2, 3]}, ("a", "1"))
+    (({'b': 1}, 'b'), ([2, 3], 1))
+    """
+    container: Any = mapping
+    for name in key[:-1]:
+        container = container[int(name)] if isinstance(container, list) else container[name]
+    return container, int(key[-1]) if isinstance(container, list) else key[-1]

@@ -1,0 +1,461 @@
+"""Validate parsed YAML against a config class. Build the config object, or report each error with its location."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Annotated, Any, Final, get_args
+
+from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic.errors import PydanticUserError
+from pydantic_core import ErrorDetails
+
+from fedsim.core import Problem, ScenarioError, Strategy
+from fedsim.core.config.annotations import get_item_type, get_union_members
+from fedsim.core.config.spelling import resolve_field_name
+from fedsim.core.config.stored_input import is_stored_input
+from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
+from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.suggestions import find_closest_name
+from fedsim.scenario.messages import describe_type, did_you_mean, format_value, get_length_limits, join_with_or
+from fedsim.scenario.tree import (
+    ListNode,
+    MappingEntry,
+    MappingNode,
+    Node,
+    ScalarNode,
+    SourceLocation,
+    expand_shorthand,
+    find_nearest_node,
+    is_unreadable,
+    to_plain_value,
+)
+from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
+
+INVALID: Final = object()
+"""The result for a value that failed validation."""
+
+ALLOW_NON_FINITE: Final = "allow infinity and NaN"
+"""A type annotation marker that lets a float be infinite or NaN."""
+
+MAX_UNKNOWN_KEYS = 10
+MAX_PROBLEMS = 200
+
+KeyPath = tuple[str, ...]
+
+
+@dataclass
+class ValidationContext:
+    """Collects the errors found while a scenario is validated, and holds what the validation needs to know.
+
+    Attributes
+    ----------
+    usual_key_paths : for each key, its usual dotted location, to suggest when the key appears in the wrong section.
+    folder : the folder that relative paths are resolved against.
+    compare_indices : the original indices of the strategies under `compare:`, before the variants were removed.
+    """
+
+    problems: list[Problem] = field(default_factory=list)
+    usual_key_paths: Mapping[str, str] = field(default_factory=dict)
+    folder: str = "."
+    compare_indices: Sequence[int] = ()
+    expanded_shorthand: bool = False
+    """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
+
+    def to_original_key_path(self, path: KeyPath) -> KeyPath:
+        """Return a key path in which the index under `compare:` is the one in the user's file.
+
+        The indices can differ, because variants are removed from that list before it is validated.
+        """
+        if path[:1] != ("compare",) or len(path) == 1 or not self.compare_indices:
+            return path
+        return ("compare", str(self.compare_indices[int(path[1])]), *path[2:])
+
+    def add_problem(self, location: SourceLocation, path: KeyPath, message: str) -> None:
+        """Record a validation error. At most `MAX_PROBLEMS` errors are kept, and the last one says so."""
+        path = self.to_original_key_path(path)
+        if len(self.problems) == MAX_PROBLEMS - 1:
+            message += " (further problems are not listed)"
+        if len(self.problems) < MAX_PROBLEMS:
+            self.problems.append(Problem(location.file, location.line, location.column, ".".join(path), message))
+
+
+def validate_node(
+    node: Node, annotation: Any, path: KeyPath, key_location: SourceLocation, report: ValidationContext
+) -> Any:
+    """Validate a parsed YAML node against a type annotation. Return its value, or INVALID after reporting errors.
+
+    Missing keys are reported at `key_location`, the location of the node's own key.
+    """
+    if is_unreadable(node):
+        return INVALID
+    allowed = get_allowed_values(annotation)
+    selects_class = allowed.config_classes is not None or allowed.extension_point is not None
+    if (
+        selects_class
+        and isinstance(node, ScalarNode)
+        and isinstance(expanded := expand_shorthand(node, allowed), MappingNode)
+    ):
+        node, key_location, report.expanded_shorthand = expanded, node.location, True
+    if isinstance(node, MappingNode) and allowed.config_classes is not None:
+        cls = _choose_config_class(node, allowed, path, key_location, report)
+        # Assume the likely choice, to report the other problems in the same pass.
+        if cls is None and (corrected := _correct_misspelled_tag(node, allowed)) is not None:
+            return validate_node(corrected, annotation, path, key_location, report)
+        return (
+            INVALID if cls is None else validate_config(node, cls, path, key_location, report, allowed.config_classes)
+        )
+    if isinstance(node, ListNode) and allowed.item_type is not None:
+        return _validate_list(node, allowed, path, report)
+    if allowed.leaf_type is not None and not (allowed.allows_config and _expects_mapping(node, allowed)):
+        value, errors = validate_leaf(to_plain_value(node), allowed.leaf_type)
+        for subpath, message in errors:
+            inner = find_nearest_node(node, subpath)
+            if not is_unreadable(inner):
+                report.add_problem(
+                    inner.location, (*path, *subpath), message if subpath else _add_mapping_to_message(message, allowed)
+                )
+        return INVALID if errors else value
+    report.add_problem(
+        node.location,
+        path,
+        f"must be {_describe_mapping(allowed, to_plain_value(node))}, got {format_value(to_plain_value(node))}",
+    )
+    return INVALID
+
+
+def validate_config(
+    node: MappingNode,
+    cls: type,
+    path: KeyPath,
+    key: SourceLocation,
+    report: ValidationContext,
+    others: Mapping[str, type],
+) -> Any:
+    """Build a config object from a parsed YAML mapping. Return INVALID after reporting errors if it is invalid."""
+    known = get_config_keys(cls)
+    # Only the options of built-in components must be finite.
+    if issubclass(cls, PluginConfig) or not cls.__module__.startswith("fedsim."):
+        known = {
+            name: replace(key, annotation=Annotated[key.annotation, ALLOW_NON_FINITE]) for name, key in known.items()
+        }
+    if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
+        known = {name: key for name, key in known.items() if name != cls.key}
+        node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.location)
+    values, valid = validate_keys(node, known, path, key, report, others=others)
+    if any(value is INVALID for value in values.values()) or any(
+        spec.required and name not in values for name, spec in known.items()
+    ):
+        return INVALID
+    try:
+        with _attribute_errors_to_plugin(cls):
+            config = cls(**values)
+            own_check = getattr(cls, "problems", None)  # Defining `problems` is optional.
+            problems = [] if own_check in (None, Strategy.find_problems) else list(config.find_problems())
+            problems = [] if problems and is_stored_input() else problems
+    except (ScenarioError, PluginError, ValueError) as error:
+        problems, valid = [("", str(error))], False
+    for name, message in problems:
+        subpath = tuple(filter(None, name.split(".")))
+        report.add_problem(find_nearest_node(node, subpath).location, (*path, *subpath), message)
+    return config if valid and not problems else INVALID
+
+
+def _attribute_errors_to_plugin(cls: type) -> AbstractContextManager[None]:
+    return running_user_code(str(cls.plugin_ref.text)) if issubclass(cls, PluginConfig) else nullcontext()
+
+
+def validate_keys(
+    node: MappingNode,
+    known: Mapping[str, ConfigKey],
+    path: KeyPath,
+    key: SourceLocation,
+    report: ValidationContext,
+    *,
+    complete: bool = True,
+    others: Mapping[str, type] | None = None,
+) -> tuple[dict[str, Any], bool]:
+    """Validate each key of a parsed YAML mapping. Return the values, and whether no key is unknown or missing.
+
+    An invalid value is returned as INVALID. Missing keys are reported only if the YAML text is `complete`. `others`
+    holds the alternative config classes by name, for hints about unknown keys.
+    """
+    unknown = [(name, entry.key_location) for name, entry in node.entries.items() if name not in known]
+    for name, location in unknown[:MAX_UNKNOWN_KEYS]:
+        report.add_problem(
+            location, (*path, name), f"unknown key{_suggest_for_unknown_key(name, known, path, report, others or {})}"
+        )
+    if len(unknown) > MAX_UNKNOWN_KEYS:
+        report.add_problem(
+            unknown[MAX_UNKNOWN_KEYS][1], path, f"{len(unknown) - MAX_UNKNOWN_KEYS} more keys here are unknown"
+        )
+    valid = not unknown
+    values: dict[str, Any] = {}
+    for name, spec in known.items():
+        if name in node.entries:
+            entry = node.entries[name]
+            values[name] = validate_node(entry.node, spec.annotation, (*path, name), entry.key_location, report)
+        elif spec.required and complete:
+            valid = False
+            report.add_problem(key, (*path, name), f"is missing; {describe_expected_value(spec.annotation)}")
+    return values, valid
+
+
+def _suggest_for_unknown_key(
+    name: str, known: Mapping[str, ConfigKey], path: KeyPath, report: ValidationContext, others: Mapping[str, type]
+) -> str:
+    """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
+    if (spelling := resolve_field_name(name, known)) != name:
+        return f"; it is another spelling of {spelling!r}, which is also given"
+    choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
+    if choices:
+        return f"; it is an option of {join_with_or(choices)}"
+    hint = did_you_mean(name, known)
+    if hint:
+        return hint
+    usual_path = report.usual_key_paths.get(name, "")
+    if usual_path and usual_path.split(".")[0] not in path:
+        return f"; did you mean {usual_path!r}?"
+    return f" (allowed here: {', '.join(known)})" if known else "; no keys are allowed here"
+
+
+def describe_expected_value(annotation: Any) -> str:
+    """Describe the values that a type annotation allows, for the error message about a missing key."""
+    allowed = get_allowed_values(annotation)
+    descriptions = [describe_type(allowed.leaf_type)] if allowed.leaf_type is not None else []
+    return f"give {join_with_or([*descriptions, *([_describe_mapping(allowed)] if allowed.allows_config else [])])}"
+
+
+def _choose_config_class(
+    node: MappingNode, allowed: AllowedValues, path: KeyPath, key: SourceLocation, report: ValidationContext
+) -> type | None:
+    """Return the config class that a mapping selects by its `kind` or `name`, or report an error and return None."""
+    assert allowed.config_classes is not None
+    if allowed.tag_key is None:
+        return allowed.config_classes[""]
+    if allowed.tag_key not in node.entries:
+        if allowed.default_tag is None:
+            report.add_problem(
+                key, (*path, allowed.tag_key), f"is missing; give one of {', '.join(allowed.config_classes)}"
+            )
+        return allowed.config_classes.get(allowed.default_tag or "")
+    tag = node.entries[allowed.tag_key].node
+    if is_unreadable(tag):
+        return None
+    given = tag.value if isinstance(tag, ScalarNode) else None
+    if allowed.extension_point is not None and given not in allowed.config_classes and allowed.is_plugin_name(given):
+        keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.tag_key}
+        return _resolve_plugin_config(
+            given, allowed.extension_point, keys, tag.location, (*path, allowed.tag_key), report
+        )
+    if not isinstance(given, str) or given not in allowed.config_classes:
+        names = [
+            *allowed.config_classes,
+            *(allowed.extension_point.list_installed_names() if allowed.extension_point is not None else ()),
+        ]
+        hint = (_suggest_alternative(given, allowed) or did_you_mean(given, names)) if isinstance(given, str) else ""
+        message = f"must be one of {', '.join(names)}; got {format_value(to_plain_value(tag))}{hint}"
+        report.add_problem(tag.location, (*path, allowed.tag_key), message)
+        return None
+    return allowed.config_classes[given]
+
+
+def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
+    """Return a hint if a built-in component offers the requested method under another name, and "" otherwise."""
+    hints = (
+        cls.suggest_usage(name) for cls in (allowed.config_classes or {}).values() if hasattr(cls, "suggest_usage")
+    )
+    return next((f"; {hint}" for hint in hints if hint), "")
+
+
+def _correct_misspelled_tag(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
+    """Return a copy of a mapping with its misspelled `kind` or `name` corrected, or None if no name is similar."""
+    tag = node.entries.get(str(allowed.tag_key))
+    given = to_plain_value(tag.node) if tag is not None else None
+    if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
+        return None
+    closest = find_closest_name(given, allowed.config_classes or ())
+    if closest is None or _suggest_alternative(given, allowed):
+        return None
+    return MappingNode(
+        {**node.entries, str(allowed.tag_key): MappingEntry(tag.key_location, ScalarNode(closest, tag.node.location))},
+        node.location,
+    )
+
+
+def _resolve_plugin_config(
+    reference: Any,
+    extension_point: ExtensionPoint,
+    keys: Mapping[str, Node],
+    location: SourceLocation,
+    path: KeyPath,
+    report: ValidationContext,
+) -> type | None:
+    """Load a plugin and return its config class, or report an error. `keys` holds the plugin's options."""
+    lazy = getattr(keys.get("lazy"), "value", None) is True
+    try:
+        return extension_point.resolve_config_class(reference, report.folder, list(keys), "sample" if lazy else "all")
+    except InvalidPluginError as error:
+        report.add_problem(location, path, str(error))
+        return None
+
+
+def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report: ValidationContext) -> Any:
+    values = [
+        validate_node(item, allowed.item_type, (*path, str(number)), item.location, report)
+        for number, item in enumerate(node.items)
+    ]
+    shortest, longest = get_length_limits(allowed.length_constraints)
+    if len(values) < shortest:
+        report.add_problem(
+            node.location, path, f"must be a list of at least {shortest}, got {format_value(to_plain_value(node))}"
+        )
+        return INVALID
+    if longest and len(values) > longest:
+        report.add_problem(
+            node.location, path, f"must be a list of at most {longest}, got {format_value(to_plain_value(node))}"
+        )
+        return INVALID
+    if any(value is INVALID for value in values):
+        return INVALID
+    return allowed.sequence_type(values)
+
+
+def _expects_mapping(node: Node, allowed: AllowedValues) -> bool:
+    """Return whether a key allows only a mapping or null, and the given value is not null."""
+    return allowed.leaf_type is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
+
+
+def _add_mapping_to_message(message: str, allowed: AllowedValues) -> str:
+    """Extend an error message that lists the allowed plain values, if the key also accepts a mapping."""
+    if not allowed.allows_config or ", got " not in message:
+        return message
+    start, end = message.split(", got ", 1)
+    return f"{start} or {_describe_mapping(allowed)}, got {end}"
+
+
+def _describe_mapping(allowed: AllowedValues, got: Any = None) -> str:
+    if allowed.config_classes is None:
+        return "a list of mappings"
+    if allowed.tag_key is None:
+        names = list(get_config_keys(allowed.config_classes[""]))
+        return f"a mapping with {'keys such as ' if len(names) > 3 else ''}{', '.join(names[:3])}"
+    tags = list(allowed.config_classes)
+    example = got if got in tags else tags[0]
+    return f"a mapping such as {{{allowed.tag_key}: {example}}} ({allowed.tag_key} is one of {', '.join(tags)})"
+
+
+MAX_ERRORS_PER_VALUE = 10
+
+
+@lru_cache(maxsize=1024)
+def build_validator(annotation: Any) -> TypeAdapter[Any]:
+    """Return a strict pydantic validator for a type. For a type that pydantic does not support, it accepts anything."""
+    try:
+        return TypeAdapter(
+            annotation, config=ConfigDict(strict=True, allow_inf_nan=ALLOW_NON_FINITE in get_args(annotation))
+        )
+    except PydanticUserError:
+        return TypeAdapter(Any)
+
+
+def validate_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
+    """Validate a plain value against a type. Return the converted value and a list of (key path, error message).
+
+    >>> validate_leaf(3, float)
+    (3.0, [])
+    >>> validate_leaf([1, "x"], list[int])
+    (None, [(('1',), "must be a whole number, got 'x'")])
+    """
+    # Only for JSON input does strict mode convert a list to a tuple. It still rejects a string as a number.
+    try:
+        text = json.dumps(value)
+    except TypeError:
+        return None, list(_find_unwritable_objects(value))
+    try:
+        return build_validator(annotation).validate_json(text), []
+    except ValidationError as error:
+        errors, chosen = error.errors(include_url=False), annotation
+    if isinstance(value, (list, dict)):
+        for arm in get_union_members(annotation):
+            arm_errors = _collect_validation_errors(text, arm)
+            # Report the errors of the union member that validated deepest into the value.
+            if arm_errors and _get_error_depth(value, arm_errors) > _get_error_depth(
+                value, errors if chosen is not annotation else []
+            ):
+                errors, chosen = arm_errors, arm
+    return None, _format_errors(value, chosen, errors)
+
+
+def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield a message for each Python object in a value that cannot be written to a file."""
+    if isinstance(value, PythonObject):
+        kinds = "text, numbers, lists, mappings and fedsim's config objects"
+        yield path, f"a scenario can contain only {kinds}; got {value}"
+    elif isinstance(value, Mapping):
+        for name, inner in value.items():
+            yield from _find_unwritable_objects(inner, (*path, name))
+    elif isinstance(value, list):
+        for number, inner in enumerate(value):
+            yield from _find_unwritable_objects(inner, (*path, str(number)))
+
+
+def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]:
+    try:
+        build_validator(annotation).validate_json(text)
+    except ValidationError as error:
+        return error.errors(include_url=False)
+    return []
+
+
+def _get_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
+    """Return how deeply nested the first validation error is. The union member that gets deepest was probably meant."""
+    return min((len(_get_error_path(value, error["loc"])) for error in errors), default=0)
+
+
+def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
+    """Return the key path of a pydantic error, without the parts that name union members."""
+    keys = []
+    for part in location:
+        is_index = isinstance(value, list) and isinstance(part, int) and part < len(value)
+        if not (is_index or (isinstance(value, dict) and part in value)):
+            break
+        value = value[part]
+        keys.append(str(part))
+    return tuple(keys)
+
+
+def _format_errors(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
+    messages: dict[tuple[str, ...], str] = {}
+    for error in errors:
+        keys = _get_error_path(value, error["loc"])
+        given, allowed = value, annotation
+        for key in keys:
+            given = given[int(key)] if isinstance(given, list) else given[key]
+            allowed = get_item_type(allowed, key)
+        messages.setdefault(keys, format_validation_error(given, allowed))
+    listed = list(messages.items())
+    if len(listed) > MAX_ERRORS_PER_VALUE:
+        listed = [
+            *listed[:MAX_ERRORS_PER_VALUE],
+            ((), f"{len(listed) - MAX_ERRORS_PER_VALUE} more values here are wrong"),
+        ]
+    return listed
+
+
+def format_validation_error(given: Any, annotation: Any) -> str:
+    """Return an error message that states which values a type allows and which value was given.
+
+    >>> from typing import Literal
+    >>> format_validation_error("dorp", Literal["fail", "drop"])
+    "must be 'fail' or 'drop', got 'dorp'; did you mean 'drop'?"
+    """
+    choices = [choice for arm in get_union_members(annotation) for choice in get_args(arm) if isinstance(choice, str)]
+    hint = did_you_mean(given, choices) if isinstance(given, str) else ""
+    if (isinstance(given, float) and given in (float("inf"), float("-inf"))) or given != given:
+        hint = "; it must be finite"
+    return f"must be {describe_type(annotation)}, got {format_value(given)}{hint}"

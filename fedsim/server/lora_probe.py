@@ -1,0 +1,139 @@
+"""Measure the bias and variance of an update to a LoRA model by its effect on the weights, not on the factors.
+
+LoRA adds s B A to a layer's weights, where s is a constant scale and B and A are the trained low-rank factors.
+
+An update v = (dB, dA) at the server rate eta changes a layer by eta Y(v), where
+
+    Y(v) = s (B dA + dB A + eta dB dA)
+
+Other trained parameters, such as a head, count as they are. The reference is Y(g), the result of full participation.
+Y is not linear, so E Y(v) differs from Y(E v) by s eta times the covariance of dB and dA. An update that is unbiased
+for the factors is therefore biased for the model.
+
+Under independent participation v = mu + sum_i x_i u_i, where the x_i = X_i - p_i have variance q_i = p_i (1 - p_i).
+With U_ij = uB_i uA_j, B' = B + eta muB, A' = A + eta muA, and x_i^2 = q_i + (1 - 2 p_i) x_i:
+
+    E Y = Y(mu) + s eta sum_i q_i U_ii
+    variance = s^2 sum_i q_i |B' uA_i + uB_i A' + eta (1 - 2 p_i) U_ii|^2 + s^2 eta^2 sum_{i<j} q_i q_j |U_ij + U_ji|^2
+
+All norms are exact. They come from products of the factors, and no random projection is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core.contracts import Parameters
+from fedsim.core.sums import Vector
+from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
+from fedsim.models.lora.low_rank_products import (
+    compute_inner_products,
+    compute_squared_norm_of_sum,
+    compute_squared_norms,
+    matmul_reproducibly,
+    sum_products,
+)
+
+
+@dataclass(frozen=True)
+class LoraProductDistances:
+    """Measures squared distances between updates of LoRA factors by the change that they cause in the layers' weights.
+
+    `params` is the current model, and `rate` is the server's learning rate.
+    """
+
+    adapters: AdapterLayout
+    params: Parameters
+    rate: float
+
+    def compute_squared_norm(self, update: Vector) -> float:
+        """Return the squared norm of the change that an update causes in the model's weights."""
+        layers = zip(
+            self.adapters.iterate_factors(self.params), self.adapters.iterate_factor_updates(update[None]), strict=True
+        )
+        total = sum(
+            compute_squared_norm_of_sum(*_factorize_change(*factors, *change, self.rate)) for factors, change in layers
+        )
+        return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_factor_mask] ** 2).sum())
+
+    def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+        """Return the squared distance from the mean weight change of some updates to `target`, and to each sample."""
+        mean = updates.mean(axis=0)
+        deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
+        distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
+        for b, a, d_b, d_a, offset in self._center_layers(mean, deviations, target):
+            covariance = self.rate / len(updates) * sum_products(d_b, d_a)
+            left, right = _factorize_change(b, a, d_b, d_a, self.rate)
+            cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
+            squares += scale**2 * (compute_squared_norms(left, right) - 2 * cross + (covariance**2).sum())
+            distance += scale**2 * float(((offset + covariance) ** 2).sum())
+        return distance, np.maximum(squares, 0.0)
+
+    def compute_exact_moments(
+        self, mean: Vector, contributions: Vector, p: Vector, target: Vector
+    ) -> tuple[float, float]:
+        """Return the exact squared bias and variance of the weight change when clients take part independently.
+
+        The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
+        """
+        q, others, scale = p * (1 - p), self.adapters.non_factor_mask, self.adapters.lora.scale
+        bias = float(((mean - target)[others] ** 2).sum())
+        variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
+        for b, a, u_b, u_a, offset in self._center_layers(mean, contributions, target):
+            covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
+            single = compute_squared_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
+            grams = matmul_reproducibly(u_b.swapaxes(1, 2), u_b), matmul_reproducibly(u_a, u_a.swapaxes(1, 2))
+            pairs = np.einsum("iab,jab->ij", *grams) + compute_inner_products(
+                u_b, u_a, crossed=True
+            )  # |U_ij|^2 + <U_ij, U_ji>
+            np.fill_diagonal(pairs, 0.0)
+            bias += scale**2 * float(((offset + covariance) ** 2).sum())
+            variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
+        return bias, variance
+
+    def _center_layers(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
+        """Yield each layer's terms for expanding the weight change around the update `mean`.
+
+        They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the
+        weight changes of `mean` and of `target`, without LoRA's scale.
+        """
+        split = self.adapters.iterate_factor_updates
+        layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
+        for (b, a), (mean_b, mean_a), row_changes, target_change in zip(*layers, strict=True):
+            moved = b + self.rate * mean_b, a + self.rate * mean_a
+            yield *moved, *row_changes, -sum_products(*_factorize_change(*moved, *target_change, self.rate))
+
+
+def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
+    """Represent k LoRA updates by vectors of length k that have the same inner products as their weight changes.
+
+    If the server corrects the base weights, as in FedEx-LoRA, the model changes by a linear combination of these weight
+    changes. Their bias and variance can then be measured with ordinary Euclidean distances.
+    """
+    others = rows[:, adapters.non_factor_mask]
+    gram = matmul_reproducibly(others, others.T)
+    for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):
+        gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_change(*factors, *change, 1.0))
+    if not np.isfinite(gram).all():  # The run is diverging.
+        return np.full(gram.shape, np.nan)
+    values, vectors = np.linalg.eigh(gram)
+    embedded: Vector = vectors * np.sqrt(np.maximum(values, 0.0))
+    return embedded
+
+
+def zero_paused_factor(adapters: AdapterLayout, rows: Vector, round: int) -> Vector:
+    """Set updates (..., d) to zero for the LoRA factor that is frozen in a round."""
+    paused = find_paused_entries(adapters.lora, adapters.layout, round)
+    return rows if paused is None else np.where(paused, 0.0, rows)
+
+
+def _factorize_change(b: Vector, a: Vector, d_b: Vector, d_a: Vector, rate: float | Vector) -> tuple[Vector, Vector]:
+    """Write the weight changes B dA_i + dB_i (A + rate dA_i) of k LoRA updates as products of two thin matrices.
+
+    The results have the shapes (k, m, 2 r) and (k, 2 r, n), for a layer of shape (m, n) and rank r.
+    """
+    left = np.concatenate([np.broadcast_to(b, d_b.shape), d_b], axis=2)
+    return left, np.concatenate([d_a, a + rate * d_a], axis=1)

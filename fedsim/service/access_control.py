@@ -1,0 +1,287 @@
+"""Access control for the service: allowed host names, tokens, request size limits, and browser security headers."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from http.cookies import CookieError, SimpleCookie
+from ipaddress import ip_address
+from urllib.parse import parse_qs
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from fedsim.service.json_limits import JsonTokenCounter, TooManyError
+from fedsim.store.ownership import ANONYMOUS_SENDER, hash_token
+
+LOOPBACK = ("127.0.0.1", "localhost", "::1")
+COOKIE = "fedsim_session"
+PUBLIC_PATHS = ("/healthz", "/login", "/static/style.css")
+"""The paths that need no token. They reveal nothing about runs."""
+
+SECURITY_HEADERS = {
+    "content-security-policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; "
+        "connect-src 'self'; manifest-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
+    ),
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "no-referrer",
+    "cross-origin-opener-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+}
+
+
+@dataclass(frozen=True)
+class RequestLimits:
+    """The size and time limits for one HTTP request."""
+
+    body_bytes: int = 32_000_000
+    query_bytes: int = 8_000
+    login_bytes: int = 4_000
+    login_s: float = 10.0
+
+
+@dataclass(frozen=True)
+class AccessRules:
+    """Who may use the HTTP service: the accepted tokens, host names and request sizes.
+
+    Without a token, the check of the host name protects against DNS rebinding.
+
+    Attributes
+    ----------
+    token : the secret, or several separated by commas. None disables authentication.
+    hosts : the accepted names in the Host header. Empty accepts any name and requires a token.
+    limits : size and time limits for requests.
+    """
+
+    token: str | None = None
+    hosts: Sequence[str] = LOOPBACK
+    limits: RequestLimits = field(default_factory=RequestLimits)
+
+    def __post_init__(self) -> None:
+        assert self.token is None or self.token, "the token must not be empty"
+        assert self.token is not None or self.hosts, "without a token, `hosts` must list the accepted host names"
+
+    @property
+    def tokens(self) -> list[str]:
+        """The valid access tokens: each comma-separated part of the setting `token`, and also its whole text."""
+        parts = [part.strip() for part in (self.token or "").split(",")]
+        return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
+
+    def is_valid_token(self, token_text: str) -> bool:
+        """Return whether a token from a request is valid. The comparison takes constant time."""
+        # Build the whole list, because `any` on a generator would stop at the first match.
+        matches = [hmac.compare_digest(_hash_text(token_text), _hash_text(token)) for token in self.tokens]
+        return any(matches)
+
+    def identify_sender(self, headers: Headers) -> str | None:
+        """Return the hash of a request's access token, from its header or cookie, or None if it has no valid token.
+
+        If the service needs no token, every request has the anonymous identity "".
+        """
+        if self.token is None:
+            return ANONYMOUS_SENDER
+        kind, _, token_text = headers.get("authorization", "").partition(" ")
+        if kind.lower() == "bearer" and self.is_valid_token(token_text.strip()):
+            return hash_token(token_text.strip())
+        cookie = _hash_text(_read_cookie(headers))
+        matching = [
+            token for token in self.tokens if hmac.compare_digest(cookie, _hash_text(build_session_cookie(token)))
+        ]
+        return hash_token(matching[0]) if matching else None
+
+
+def build_session_cookie(token: str) -> str:
+    """Return the session cookie for a token. The token cannot be recovered from it."""
+    return hmac.new(token.encode("utf-8", "surrogatepass"), b"fedsim session", sha256).hexdigest()
+
+
+def _hash_text(text: str) -> bytes:
+    return sha256(text.encode("utf-8", "surrogatepass")).digest()
+
+
+def _read_cookie(headers: Headers) -> str:
+    try:
+        cookie = SimpleCookie(headers.get("cookie", "")).get(COOKIE)
+    except CookieError:
+        return ""
+    return "" if cookie is None else cookie.value
+
+
+class _RefusedError(Exception):
+    """Raised to stop reading the body of a rejected request."""
+
+
+class AccessMiddleware:
+    """ASGI middleware that applies the access rules to every request."""
+
+    def __init__(self, app: ASGIApp, access: AccessRules) -> None:
+        self._app = app
+        self._access = access
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Reject requests that break the rules. Pass on the others with a body limit, and add security headers."""
+        if scope["type"] != "http":  # Lifespan events. The service has no WebSockets.
+            await self._app(scope, receive, send)
+            return
+        response_started = False
+        refusal: Response | None = None
+
+        async def send_with_headers(message: Message) -> None:
+            nonlocal response_started
+            if refusal is not None and not response_started:
+                return  # Discard the application's response to a truncated body.
+            if message["type"] == "http.response.start":
+                response_started = True
+                headers = MutableHeaders(scope=message)
+                for name, value in SECURITY_HEADERS.items():
+                    headers.setdefault(name, value)
+                if scope["path"].startswith("/api/"):
+                    headers.setdefault("cache-control", "no-store")
+            await send(message)
+
+        headers = Headers(scope=scope)
+        sender = self._access.identify_sender(headers)
+        scope.setdefault("state", {})["sender"] = sender
+        rejection = self._check_request(scope, headers, sender)
+        if rejection is not None:
+            await rejection(scope, receive, send_with_headers)
+            return
+        limit = self._access.limits.body_bytes
+        if scope["path"] == "/login" and scope["method"] == "POST" and self._access.token is not None:
+            try:
+                async with asyncio.timeout(self._access.limits.login_s):
+                    response = await self._login(receive)
+            except TimeoutError:
+                response = _build_error_response(408, "the login request timed out")
+            await response(scope, receive, send_with_headers)
+            return
+        received_bytes, counter = 0, JsonTokenCounter()
+
+        async def receive_with_limits() -> Message:
+            nonlocal received_bytes, refusal
+            message = await receive()
+            body = message.get("body", b"")
+            received_bytes += len(body)  # content-length may be missing, or wrong
+            refusal = _build_too_large_response(limit) if received_bytes > limit else _check_body_chunk(counter, body)
+            if refusal is not None:
+                raise _RefusedError
+            return message
+
+        with suppress(_RefusedError):
+            await self._app(scope, receive_with_limits, send_with_headers)
+        if refusal is not None and not response_started:
+            error_response, refusal = (
+                refusal,
+                None,
+            )  # Clear it first, or `send_with_headers` would discard this response too.
+            await error_response(scope, receive, send_with_headers)
+
+    def _check_request(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
+        access = self._access
+        if access.hosts and _parse_host_name(headers.get("host", "")) not in access.hosts:
+            return _build_error_response(
+                400, "this server does not accept the request's host name; see `fedsim serve --host`"
+            )
+        if len(scope.get("query_string", b"")) > access.limits.query_bytes:
+            return _build_error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
+        if scope["path"] not in PUBLIC_PATHS and sender is None:
+            if "text/html" in headers.get("accept", "") and scope["method"] == "GET":
+                return HTMLResponse(_LOGIN_PAGE.format(note=""), 401, {"www-authenticate": "Bearer"})
+            refusal = _build_error_response(401, "a token is needed; send the header Authorization: Bearer TOKEN")
+            refusal.headers["www-authenticate"] = "Bearer"
+            return refusal
+        length = headers.get("content-length", "0")
+        if not length.isascii() or not length.isdigit():
+            return _build_error_response(400, "content-length is not a number")
+        return _build_too_large_response(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
+
+    async def _login(self, receive: Receive) -> Response:
+        body = b""
+        while True:
+            message = await receive()
+            body += message.get("body", b"")
+            if len(body) > self._access.limits.login_bytes:
+                return _build_too_large_response(self._access.limits.login_bytes)
+            if not message.get("more_body"):
+                break
+        token = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
+        if not self._access.is_valid_token(token):
+            return HTMLResponse(_LOGIN_PAGE.format(note="<p role=alert>The token is not valid.</p>"), 401)
+        response = RedirectResponse("/", 303)
+        response.set_cookie(
+            COOKIE, build_session_cookie(token), httponly=True, samesite="strict", max_age=30 * 24 * 3600
+        )
+        return response
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether an address is a loopback address.
+
+    >>> [is_loopback_host(host) for host in ("127.0.0.2", "::1", "localhost", "127.evil.example", "127.1", "0.0.0.0")]
+    [True, True, True, False, False, False]
+    """
+    try:
+        return host in LOOPBACK or ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def _parse_host_name(host: str) -> str:
+    """Return the name in a Host header, without its port.
+
+    >>> _parse_host_name("localhost:8080"), _parse_host_name("[::1]:8080"), _parse_host_name("LOCALHOST")
+    ('localhost', '::1', 'localhost')
+    """
+    if host.startswith("["):
+        return host[1:].partition("]")[0].lower()
+    return host.partition(":")[0].lower()
+
+
+def _build_error_response(status: int, text: str) -> Response:
+    return JSONResponse({"detail": text}, status)
+
+
+def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | None:
+    """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
+    try:
+        counter.count_chunk(chunk)
+    except TooManyError as error:
+        return _build_error_response(413, str(error))
+    except ValueError as error:
+        return _build_error_response(400, str(error))
+    return None
+
+
+def _build_too_large_response(limit: int) -> Response:
+    return _build_error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
+
+
+_LOGIN_PAGE = """<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>Sign in · fedsim</title>
+<link rel="icon" href="data:,">
+<link rel="stylesheet" href="/static/style.css">
+</head>
+<body class="login">
+<main>
+<h1>fedsim</h1>
+<p>This service requires an access token.</p>
+{note}
+<form method="post" action="/login">
+<label for="token">Token</label>
+<input id="token" name="token" type="password" autocomplete="current-password" required autofocus>
+<button type="submit">Sign in</button>
+</form>
+</main>
+</body>
+</html>
+"""

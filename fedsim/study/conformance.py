@@ -1,0 +1,329 @@
+"""`fedsim check`: find out what kind of component a name refers to, and run the conformance checks for that kind.
+
+The component is written as on the command line: a name or a plugin reference, with options as `name:option=value`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import partial, update_wrapper
+from typing import Any
+
+import numpy as np
+
+from fedsim import participation, strategies
+from fedsim.compression import EXTENSION_POINT as CODECS
+from fedsim.compression import Codec
+from fedsim.compression import catalogue as codecs
+from fedsim.conformance import (
+    CODEC_CHECKS,
+    CORRECTION_CLAIM_CHECKS,
+    LOCAL_TRAINING_CHECKS,
+    PARTICIPATION_CHECKS,
+    RULE_CHECKS,
+    Verdict,
+)
+from fedsim.conformance.flower import FLOWER_CHECKS, silenced_flower_log
+from fedsim.conformance.local_training import TrainingFixture, TrainingResult
+from fedsim.conformance.simulator import describe_check, named_check, not_applicable
+from fedsim.core import FedsimError, Rule, ScenarioError
+from fedsim.core.training_method import BuiltInTraining
+from fedsim.core.training_method import get_catalog as works
+from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
+from fedsim.plugins.errors import InvalidPluginError, format_error
+from fedsim.plugins.extension_point import ExtensionPoint
+from fedsim.plugins.reference import PluginRef, resolve_reference
+from fedsim.plugins.training_method import EXTENSION_POINT as WORK
+from fedsim.scenario import Scenario, from_dict, parse_yaml_text
+from fedsim.scenario.messages import did_you_mean
+from fedsim.strategies import corrections
+from fedsim.strategies.plugin import EXTENSION_POINT as RULES
+from fedsim.strategies.stock import StockFlowerStrategy
+from fedsim.study.strategies import parse_strategies
+
+Check = Callable[[Any], Verdict]
+RULE_TEST_SCENARIO: dict[str, Any] = {
+    "name": "check",
+    "seed": 3,
+    "rounds": 6,
+    "data": {"dataset": "quadratic", "centers": [[0.0], [4.0], [1.0], [2.0]], "curvature": [1.0, 3.0, 2.0, 1.0]},
+    "model": {"name": "point", "init": [1.0]},
+    "client": {"local_steps": 2, "lr": 0.1},
+    "participation": {"kind": "bernoulli", "probabilities": 0.5},
+    "checkpoint": {"every": 3},
+}
+"""The small scenario in which the checks run an aggregation rule on the real engine."""
+FALLBACK_SETTINGS: tuple[dict[str, Any], ...] = (
+    {},
+    {"participation": {"kind": "full"}},
+    {"participation": {"kind": "full"}, "client": {"local_steps": 1, "lr": 0.1}},
+    {"checkpoint": None},
+)
+"""Changes to `RULE_TEST_SCENARIO`, which are tried in order if an aggregation rule rejects that scenario."""
+TRAINING_TEST_SCENARIO: dict[str, Any] = {
+    **{key: RULE_TEST_SCENARIO[key] for key in ("name", "seed", "rounds", "participation")},
+    "data": {"dataset": "synthetic", "clients": 6},
+    "model": {"name": "linear"},
+    "client": {"local_steps": 3, "batch_size": 8, "lr": 0.1},
+    "strategy": {"name": "fedavg"},
+}
+"""The scenario in which custom local training is checked."""
+
+
+@dataclass(frozen=True)
+class CheckOutcome:
+    """The result of one conformance check: its name (`law`), the tested property, the outcome and the observation."""
+
+    law: str
+    says: str
+    outcome: str
+    seen: str
+
+
+@dataclass(frozen=True)
+class CheckReport:
+    """The result of `fedsim check`: the checked component (`what`), its kind, and the outcome of each check."""
+
+    what: str
+    kind: str
+    rows: tuple[CheckOutcome, ...]
+
+    @property
+    def failed(self) -> tuple[str, ...]:
+        """The names of the conformance checks that the component failed."""
+        return tuple(row.law for row in self.rows if row.outcome == "fails")
+
+    def as_json(self) -> str:
+        """Return the outcomes of all conformance checks as JSON text."""
+        return json.dumps(asdict(self) | {"failed": self.failed}, indent=2)
+
+
+def check(text: str, folder: str | None = None) -> CheckReport:
+    """Run the conformance checks on a strategy or other component, such as `./rule.py:Fading` or `fedstale:beta=0.3`.
+
+    File paths in `text` are relative to `folder`, which defaults to the working directory.
+
+    Raises
+    ------
+    ScenarioError : the name is unknown, an option is invalid, or there are no checks for this kind of component.
+    """
+    folder = folder or os.getcwd()
+    parsed = parse_strategies(text)
+    if len(parsed) != 1:
+        raise ScenarioError(f"{text}: names several components; check one at a time")
+    ((name, option_texts),) = parsed
+    options = {key: parse_yaml_text(value) for key, value in option_texts.items()}
+    kind, subject, checks = _resolve_component(name, options, folder)
+    return CheckReport(text, kind, tuple(_run_checks(checks, subject)))
+
+
+def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Check]]:
+    """Return the kind of component that a name refers to, the component itself, and its checks."""
+    extension_point = _find_extension_point(name, folder)
+    if isinstance(extension_point, PluginRef):
+        return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_CHECKS
+    if extension_point is PROCESSES:
+        scenario = _build_scenario(
+            {**RULE_TEST_SCENARIO, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder
+        )
+        return "process", scenario.participation.process, PARTICIPATION_CHECKS
+    if extension_point is CODECS:
+        uplink = {"codec": name, **options}
+        return "codec", _build_scenario({**TRAINING_TEST_SCENARIO, "uplink": uplink}, folder).uplink, CODEC_CHECKS
+    if extension_point is WORK:
+        client = {**TRAINING_TEST_SCENARIO["client"], "work": {"name": name, **options}}
+        return (
+            "local work",
+            _build_training_fixture(_build_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)),
+            LOCAL_TRAINING_CHECKS,
+        )
+    block: dict[str, Any] = {"name": name, **options}
+    if name not in strategies.get_catalog() and name in corrections.get_catalog():
+        block = {"name": "fedavg", "correction": block}
+    scenario = _choose_test_scenario(block, folder)
+    rule = scenario.strategy
+    if isinstance(rule, StockFlowerStrategy):
+        from fedsim.strategies.flower import builtin
+
+        return "Flower strategy", partial(builtin.build_strategy, rule), FLOWER_CHECKS
+    if not isinstance(rule, Rule):
+        reason = "has no server model" if rule.rule is None else "has several server models"
+        raise ScenarioError(f"{name}: {reason}; only strategies with exactly one server model can be checked")
+    return (
+        "rule",
+        rule,
+        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, update_wrapper(partial(check_resume, scenario), check_resume)),
+    )
+
+
+def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
+    """Return the plugin category (strategy, codec, ...) of a name, or its reference if it is a Flower strategy."""
+    known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
+    known |= dict.fromkeys((*strategies.get_catalog(), *corrections.get_catalog()), RULES)
+    known |= {entry: CODECS for entry in codecs() if entry not in known}
+    known |= {entry: WORK for entry, work in works().items() if work is not BuiltInTraining}
+    known |= {
+        entry: extension_point
+        for extension_point in (PROCESSES, WORK, CODECS, RULES)
+        for entry in extension_point.list_installed_names()
+    }
+    if name in known:
+        return known[name]
+    if not RULES.is_plugin_name(name):
+        from fedsim.strategies.flower.builtin import list_strategy_names
+
+        if name not in list_strategy_names():
+            hint = did_you_mean(name, [*known, *list_strategy_names()])
+            raise ScenarioError(f"{name!r} is not a strategy, participation process, codec, local work or plugin{hint}")
+        name = f"flwr.serverapp.strategy:{name}"
+    try:
+        plugin_ref = resolve_reference(name, folder, RULES.group)
+    except InvalidPluginError as error:
+        raise ScenarioError(f"{name}: {error}") from error
+    target = plugin_ref.target
+    from flwr.serverapp.strategy import Strategy
+
+    if isinstance(target, Strategy) or (inspect.isclass(target) and issubclass(target, Strategy)):
+        return plugin_ref
+    if callable(getattr(target, "train", None)):
+        return WORK
+    if inspect.isclass(target) and issubclass(target, Codec):
+        return CODECS
+    has_cohort = any(callable(getattr(target, name, None)) for name in ("cohort", "process"))
+    return PROCESSES if has_cohort or inspect.isroutine(target) else RULES
+
+
+def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
+    """Return a function that creates the user's Flower strategy."""
+    if not isinstance(plugin_ref.target, type):
+        raise ScenarioError(
+            f"{plugin_ref.location}: {plugin_ref.name} is an instance, but the checks need a class; name the class"
+        )
+    from fedsim.strategies.flower.builtin import DEFAULT_OPTIONS
+
+    names = inspect.signature(plugin_ref.target).parameters
+    takes_any_keyword = any(parameter.kind is parameter.VAR_KEYWORD for parameter in names.values())
+    problems = [
+        f"{plugin_ref.text}: {key}: no such option{did_you_mean(key, names)}" for key in options if key not in names
+    ]
+    if problems and not takes_any_keyword:
+        raise ScenarioError("\n".join(problems))
+    arguments = {**{key: value for key, value in DEFAULT_OPTIONS.items() if key in names}, **options}
+    factory = partial(plugin_ref.target, **arguments)
+    try:
+        with silenced_flower_log():
+            factory()
+    except Exception as error:
+        raise ScenarioError(
+            f"{plugin_ref.text}: {plugin_ref.location}: creating the strategy failed: {format_error(error)}"
+        ) from error
+    return factory
+
+
+def _build_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
+    """Build and validate a scenario for the conformance checks. Errors point to the command line, not to a file."""
+    try:
+        return from_dict(mapping, folder=folder)
+    except ScenarioError as error:
+        problems = [replace(problem, file="check", line=1, column=1) for problem in error.problems]
+        raise (ScenarioError(problems) if problems else error) from None
+
+
+def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
+    errors: list[ScenarioError] = []
+    for settings in FALLBACK_SETTINGS:
+        try:
+            return _build_scenario({**RULE_TEST_SCENARIO, **settings, "strategy": dict(block)}, folder)
+        except ScenarioError as error:
+            errors.append(error)
+    # The scenario with the fewest problems shows the ones that the rule itself causes.
+    raise min(errors, key=lambda error: len(error.problems) or 1)
+
+
+def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
+    """Return the test fixture for a scenario's custom local training."""
+    from fedsim.clients.custom.kernel import CustomWorkInputs
+    from fedsim.clients.custom.states import deserialize_state, serialize_state
+    from fedsim.clients.custom.work import UserClassWorkFactory
+    from fedsim.clients.training import Trainer
+    from fedsim.engine.experiment.assembly import convert_data
+
+    scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
+    work, data = scenario.client, convert_data(scenario, scenario.load_data())
+
+    def trainer() -> Trainer:
+        return Trainer(
+            scenario.model, work, data, scenario.seed, custom_work=UserClassWorkFactory(work.work, scenario.folder)
+        )
+
+    def create_train_function() -> Any:
+        local_trainer = trainer()
+        start = local_trainer.create_initial_model()
+
+        def train(clients: Sequence[int], round: int, states: Mapping[int, bytes]) -> dict[int, TrainingResult]:
+            ids, results = np.array(clients, np.int64), {}
+            for lane in local_trainer.train_lanes(start, ids, round, custom_inputs=CustomWorkInputs(states)):
+                for index, client in enumerate(lane.clients.tolist()):
+                    state = None if lane.states is None else lane.states[index]
+                    results[client] = TrainingResult(lane.deltas[index].copy(), state)
+            return results
+
+        return train
+
+    return TrainingFixture(
+        create_train_function,
+        trainer().layout.size,
+        lambda state: serialize_state(deserialize_state(state)),
+        tuple(range(data.num_clients)),
+    )
+
+
+@named_check("engine")
+def check_resume(scenario: Scenario, _: Rule) -> Verdict:
+    """Check that a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
+    import tempfile
+    from pathlib import Path
+
+    from fedsim.engine.run.run import execute_run
+    from fedsim.study.verify import verify
+
+    with tempfile.TemporaryDirectory() as folder:
+        run = Path(folder) / "run"
+        execute_run(scenario, out=run)
+        result = verify(run)
+    return Verdict("engine", not result.differences, " ".join(str(result).split()))
+
+
+def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
+    """Run conformance checks on a component, and yield the outcome of each.
+
+    An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
+    """
+    failures: set[str] = set()
+    for run_check in checks:
+        name, text = describe_check(run_check)
+        try:
+            verdict = run_check(subject)
+        except ScenarioError as error:
+            verdict = not_applicable(name, f"the component rejects this check's scenario: {_summarize_error(error)}")
+        except FedsimError as error:
+            verdict = _build_failure_verdict(name, _summarize_error(error), failures)
+        except Exception as error:
+            verdict = _build_failure_verdict(name, format_error(error), failures)
+        outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
+        yield CheckOutcome(name, text, outcome, verdict.observed)
+
+
+def _build_failure_verdict(name: str, text: str, failures: set[str]) -> Verdict:
+    if text in failures:
+        return not_applicable(name, "the same error as above")
+    failures.add(text)
+    return Verdict(name, holds=False, observed=text)
+
+
+def _summarize_error(error: Exception) -> str:
+    return str(error).splitlines()[0] if str(error) else type(error).__name__

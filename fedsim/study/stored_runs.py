@@ -1,0 +1,141 @@
+"""Find the runs and studies that an earlier release stored.
+
+The name of a folder ends in a hash of the settings. Releases 0.1 and 0.2 hashed every default, so their names cannot
+be computed again. This module recognizes their folders by the settings recorded inside instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Protocol
+
+from fedsim.core.config.inputs import HashedInput, describe_input_changes
+from fedsim.core.config.serialization import matches_stored_config
+from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, RUN_FORMAT, RunMetadata
+from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify
+
+UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}
+"""The sections in which two runs of a study may differ and still be the same run."""
+
+
+class PlannedRunProtocol(Protocol):
+    """The fields of a not yet started run that are needed to match it with a run stored by an earlier release."""
+
+    @property
+    def label(self) -> str:
+        """The label that starts the name of the run's folder."""
+
+    @property
+    def scenario(self) -> Scenario:
+        """The scenario that the run will execute."""
+
+    @property
+    def inputs(self) -> tuple[HashedInput, ...]:
+        """The run's input files, each with the hash of its content."""
+
+
+@dataclass(frozen=True)
+class StoredRun:
+    """An existing run in the folder of a comparison or sweep, with the metadata from its `.run.json` file."""
+
+    folder: Path
+    metadata: RunMetadata
+
+    @property
+    def has_old_format(self) -> bool:
+        """Whether an earlier release started the run, with an older format of the run folder."""
+        return self.metadata.first_format < RUN_FORMAT.version
+
+    def has_label(self, planned: PlannedRunProtocol) -> bool:
+        """Return whether the name of this run's folder starts with the label of a planned run."""
+        return self.folder.name.startswith(f"{slugify(planned.label)}-")
+
+    def has_settings(self, planned: PlannedRunProtocol) -> bool:
+        """Return whether the stored run has the same settings as a planned run, ignoring the input files."""
+        if self.metadata.scenario.get("seed") != planned.scenario.seed:
+            return False
+        try:
+            stored = (
+                self.metadata.update_input_paths(planned.scenario, planned.inputs)
+                if self.metadata.inputs
+                else self.metadata.scenario
+            )
+        except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
+            return False
+        return matches_stored_config(self._as_stored(planned.scenario), stored, ignore=UNHASHED_SECTIONS)
+
+    def _as_stored(self, scenario: Scenario) -> Scenario:
+        """Return the scenario with `memory.of: update` if fedsim recorded that value when it resumed a 0.1 run."""
+        if (
+            self.has_old_format
+            and scenario.memory.of is None
+            and self.metadata.scenario["memory"].get("of") == "update"
+        ):
+            return replace(scenario, memory=replace(scenario.memory, of="update"))
+        return scenario
+
+    def can_be_reused(self, planned: PlannedRunProtocol) -> bool:
+        """Return whether the stored run has a planned run's settings and input files, and no bug fix changes it."""
+        scenario, inputs = planned.scenario, planned.inputs
+        recorded = self.metadata.apply_original_defaults(self._as_stored(scenario))
+        return (
+            self.has_settings(planned)
+            and not describe_input_changes(self.metadata.inputs or (), inputs)
+            and not self.metadata.describe_later_bug_fixes(scenario)
+            and scenario_hash(recorded, inputs) == scenario_hash(scenario, inputs)
+        )
+
+
+def list_stored_runs(parent: Path) -> list[StoredRun]:
+    """Return the runs in a study's folder, oldest first. Damaged runs are left out.
+
+    Raises
+    ------
+    NewerFormatError : a newer fedsim wrote one of the runs.
+    """
+    runs = []
+    for path in sorted(parent.glob(f"*/{METADATA_FILE}"), key=lambda path: path.stat().st_mtime_ns):
+        with suppress(*METADATA_ERRORS):
+            runs.append(StoredRun(path.parent, RunMetadata.read(path.parent)))
+    return runs
+
+
+def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
+    """Sort stored runs so that those with a planned run's label come first. They are the most likely to match it."""
+    return sorted(stored, key=lambda run: not run.has_label(planned))
+
+
+def find_earlier_study(
+    candidates: Iterable[Path], plan: Sequence[PlannedRunProtocol], *, adds_runs: bool = False
+) -> Path | None:
+    """Return the folder in which an earlier release ran the same study, or None.
+
+    Parameters
+    ----------
+    candidates : folders of studies with the same name.
+    plan : the runs of the study.
+    adds_runs : whether the study adds runs to `plan` as it goes, as a search does.
+    """
+    for folder in sorted(candidates):
+        stored = [*list_stored_runs(folder), *list_stored_runs(folder / "tuning")]
+        if not any(old.has_old_format for old in stored):
+            continue
+        matches = [
+            next((old for old in sort_by_matching_label(stored, run) if old.has_settings(run)), None) for run in plan
+        ]
+        matched = {old.folder for old in matches if old is not None}
+        has_others = len(matched) < len(stored)
+        if all(matches) and (adds_runs or not has_others):
+            return folder
+        # A finished study with fewer runs is another study, and its tables must not be overwritten.
+        if matched and not has_others and (adds_runs or not _is_finished(folder, len(stored))):
+            return folder
+    return None
+
+
+def _is_finished(folder: Path, runs: int) -> bool:
+    table = folder / "sweep.csv"  # It has a header and a row for each planned run, also after an interrupt.
+    return (folder / "comparison.json").exists() or (table.is_file() and table.read_bytes().count(b"\n") == runs + 1)

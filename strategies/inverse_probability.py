@@ -1,0 +1,85 @@
+"""Inverse participation probabilities 1/p_i for unbiased aggregation, from known, listed or estimated p_i."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal
+
+import numpy as np
+from annotated_types import Gt, Le
+
+from fedsim.core import ScenarioError
+from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Population, Vector
+from fedsim.strategies import participation_intervals
+from fedsim.strategies.participation_intervals import IntervalEstimatorState
+
+Probability = Annotated[float, Gt(0), Le(1)]
+Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
+"""`known` takes the p_i from the participation process, `estimated` uses participation intervals, or list N values."""
+
+
+@dataclass(frozen=True)
+class InverseProbabilities:
+    """Provides each client's inverse participation probability, from known probabilities or a running estimate."""
+
+    population: Population
+    estimator: IntervalEstimatorState | None = None
+
+    def get_factors(self) -> Vector:
+        """Return each client's inverse participation probability. An estimate includes only earlier rounds."""
+        if self.estimator is not None:
+            return self.estimator.weight
+        if self.population.probabilities is None:
+            raise ScenarioError(
+                "strategy.probabilities: 'known' needs a participation process with known probabilities; "
+                "list the probabilities or use 'estimated'"
+            )
+        return 1.0 / self.population.probabilities
+
+    def matches_independent_sampling(self, population: Population) -> bool:
+        """Return whether clients take part independently, with exactly the probabilities that this object uses."""
+        known = self.population.probabilities
+        if (
+            self.estimator is not None
+            or not population.has_independent_participation
+            or population.probabilities is None
+            or known is None
+        ):
+            return False
+        return np.array_equal(known, population.probabilities)
+
+    def update_estimate(self, cohort: Cohort) -> InverseProbabilities:
+        """Update the estimated probabilities with one round's participants. Empty and skipped rounds count too."""
+        if self.estimator is None:
+            return self
+        return InverseProbabilities(
+            self.population, participation_intervals.update_estimator(self.estimator, cohort.clients, None)
+        )
+
+    def build_diagnostics(self, cohort: Cohort) -> Diagnostics:
+        """Report the estimated inverse participation probabilities of a round, or nothing if they are known."""
+        return (
+            NO_DIAGNOSTICS
+            if self.estimator is None
+            else participation_intervals.build_diagnostics(self.estimator, cohort, None)
+        )
+
+
+def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
+    """Create the provider of inverse participation probabilities that a strategy's `probabilities` option selects."""
+    if probabilities == "estimated":
+        return InverseProbabilities(population, participation_intervals.create_estimator(population.num_clients))
+    if isinstance(probabilities, tuple):
+        listed = np.asarray(probabilities, dtype=np.float64)
+        if len(listed) != population.num_clients:
+            text = f"has {len(listed)} entries for {population.num_clients} clients; give one probability per client"
+            raise ScenarioError(f"strategy.probabilities: {text}")
+        return InverseProbabilities(replace(population, probabilities=listed))
+    return InverseProbabilities(population)
+
+
+def check_uniform_weights(weights: str, name: str) -> Iterator[tuple[str, str]]:
+    """Yield an error if the client weights are not uniform, for the strategy `name` that requires this."""
+    if weights != "uniform":
+        yield "weights", f"must be 'uniform', because {name} gives all clients the same weight; got '{weights}'"
