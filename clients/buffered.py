@@ -305,7 +305,7 @@ def _add_draw_rounds(
     """Return the training adjustments for some clients, with the round numbers that seed their jobs' random draws."""
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
-    return replace(NO_ADJUSTMENTS if given is None else given(clients), draws=draws)
+    return replace(NO_ADJUSTMENTS if given is None else given(clients), draw_rounds=draws)
 
 
 def _merge_replies(reply: Reply, part: Reply) -> Reply:

@@ -459,7 +459,7 @@ class Node:
         if COMPLETED_ROUNDS not in self.memories:
             return build
         return lambda ids: replace(
-            NO_ADJUSTMENTS if build is None else build(ids), taken=self._count_completed_rounds(ids)
+            NO_ADJUSTMENTS if build is None else build(ids), completed_rounds=self._count_completed_rounds(ids)
         )
 
     def _count_completed_rounds(self, clients: Ids) -> Ids:

@@ -221,7 +221,12 @@ class Trainer:
             return LaneKernel(ConvolutionStepper(choice.chain), *common)
         if choice.chain is not None:
             return ConvolutionKernel(
-                choice.chain, module, self._loss, *common, held=self._module_buffers, own=module_check is not None
+                choice.chain,
+                module,
+                self._loss,
+                *common,
+                module_buffers=self._module_buffers,
+                is_custom=module_check is not None,
             )
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(TunedSequentialKernel, choice.tuning)
@@ -229,10 +234,10 @@ class Trainer:
                 module,
                 self._loss,
                 *common,
-                held=self._module_buffers,
-                own=module_check is not None,
-                few=norm_layers,
-                backward=choice.uses_backward,
+                module_buffers=self._module_buffers,
+                is_custom=module_check is not None,
+                running_stats_layers=norm_layers,
+                uses_backward=choice.uses_backward,
             )
         if choice.kernel == "stack":
             return LaneKernel(MlpStepper(self.layout, self._loss), *common)

@@ -278,7 +278,7 @@ def combination(self: Any, state: Any, cohort: Any) -> Any:
     """Return the update of a round as coefficients of the clients' updates and memories (`Rule.combination` in 0.1)."""
     population = resolve("fedsim.core:Population")
     weights = next((part.weights for part in _parts(state) if isinstance(part, population)), None)
-    if weights is None and self.remembers:
+    if weights is None and self.stores_updates:
         raise TypeError("the state holds no Population; call fedsim.core.coefficients.compute_coefficients")
     return resolve("fedsim.core.coefficients:compute_coefficients")(self, state, cohort, weights)
 
@@ -299,7 +299,7 @@ nbytes = property(_reply_bytes)
 
 def smallest_side(config: Any) -> int | None:
     """Return the smallest image side that a model accepts, or None if it accepts examples of any shape."""
-    return int(config.smallest_side) if config.convolves else None
+    return int(config.min_image_side) if config.is_convolutional else None
 
 
 def current_name(module: str) -> str:

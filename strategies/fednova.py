@@ -83,8 +83,8 @@ def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vect
     """
     if population.steps is None:
         return np.ones(len(cohort)), np.ones(len(cohort))
-    max_steps, work = int(population.steps.max()), population.work
-    if work is not None and work.ours and work.optimizer == "sgd":
+    max_steps, work = int(population.steps.max()), population.local_training
+    if work is not None and work.uses_built_in_training and work.optimizer == "sgd":
         normalizers, effective = _compute_step_distances(work, 1 if work.has_constant_lr else cohort.round, max_steps)
     else:
         normalizers = effective = np.arange(max_steps + 1, dtype=np.float64)

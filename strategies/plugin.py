@@ -22,7 +22,13 @@ FLOWER_STRATEGY_ADVICE = (
     "is a Flower strategy. Select one of Flower's built-in strategies with `{name: stock, flower: FedAdam}`, or run "
     "your own inside its app with `fedsim flower-app PATH --participation ...`"
 )
-OPTIONAL_METHODS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
+OPTIONAL_METHODS = (
+    "find_problems",
+    "needs_probabilities",
+    "get_option_needing_independence",
+    "build_diagnostics",
+    "get_stored_update_mean",
+)
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:

@@ -327,7 +327,7 @@ class GossipNode:
         self.models[before.indices], self.completed_rounds = before.models, before.completed_rounds
         self.moments.variances[before.indices], self._stale[before.indices] = before.variances, True
         if self.optimizer_state is not None:
-            self.kept[before.indices] = before.optimizer_state
+            self.optimizer_state[before.indices] = before.optimizer_state
 
     def export_models(self, round: int) -> tuple[Ids, Models]:
         """Return the IDs of this node's gossip clients and their models after `round`, one row per client."""
@@ -339,7 +339,7 @@ class GossipNode:
         self.commit_or_roll_back(round)
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
         if self.optimizer_state is not None:
-            arrays["velocity"] = self.kept  # Existing checkpoints use this key for the optimizer state.
+            arrays["velocity"] = self.optimizer_state  # Existing checkpoints use this key for the optimizer state.
         if self.trainer.carries_batches:
             arrays["taken"] = self.completed_rounds
         if self.inbox:

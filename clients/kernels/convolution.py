@@ -203,7 +203,7 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
     try:
         with UnsafeConvolutionDetector() as detector:
             expected = compute_output(torch.clone)
-        return not detector.found and bool(
+        return not detector.has_unsafe_call and bool(
             (compute_output(to_channels_last) - expected).norm() <= 1e-3 * expected.norm()
         )
     except Exception as error:

@@ -339,7 +339,7 @@ def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledL
         drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.given))
     ):
         kind = kinds.setdefault(
-            (kernel.layout, kernel.update.for_round(round, first.given), first.given.shift is None), {}
+            (kernel.layout, kernel.step_settings.for_round(round, first.given), first.given.shift is None), {}
         )
         for sampled in (first, *others):
             kind.setdefault((sampled.lane.capacity, sampled.widths), []).append(sampled)
@@ -470,7 +470,8 @@ class _JoinedSource:
             (0, *(np.flatnonzero(source_indices[1:] != source_indices[:-1]) + 1).tolist(), len(source_indices))
         )
         parts = [
-            self._sources[source_indices[first]].rows(ids[first:last], positions[first:last]) for first, last in ends
+            self._sources[source_indices[first]].gather_examples(ids[first:last], positions[first:last])
+            for first, last in ends
         ]
         x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
         index = as_readonly_tensor(inverse, x.device)

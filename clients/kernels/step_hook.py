@@ -49,7 +49,7 @@ def call_step_hook(
     if replacement is None:
         return None
     with torch.no_grad():
-        stacked.apply(update, split(replacement))
+        stacked.apply_gradients(update, split(replacement))
     return losses[0] if losses else differentiate(tuple(weight.clone() for weight in stacked.weights))[0]
 
 

@@ -80,7 +80,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else ArrayDevice(self._device)
-        self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "per_node", False) else ()))
+        self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "has_per_node_init", False) else ()))
         self._frozen = self._arrays.move_array(self.segments.extract(self._initial, "frozen"))
         self._state_layout = PersonalStateLayout(method, self.segments, self._initial, self._arrays)
         self.personal_state_size = self._state_layout.size

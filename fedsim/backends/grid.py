@@ -223,7 +223,7 @@ class NodeGrid(FixedGrid):
 
         The nodes' partial sums are added in node order.
         """
-        parts = self.call_nodes("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
+        parts = self.call_nodes("sum_stored_vectors", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
         for part in parts.values():
             total += part

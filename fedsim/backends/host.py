@@ -116,7 +116,7 @@ class Host:
                 self.create_memories(index) | self._create_last_seen(index),
                 plan.faults,
                 plan.work.timeout_s,
-                halves=plan.client_hooks,
+                hooks=plan.client_hooks,
                 states=None if plan.custom_training is None else ClientStateStore(),
                 uplink=plan.uplink,
                 device=self.device,

@@ -42,7 +42,7 @@ class SerialGrid(NodeGrid):
             return super().collect(sent)
         began = perf_counter()
         started = self.begin_tasks(sent)
-        replies = list(finish_tasks(started, self.host.streams.train(collect_lanes(started))))
+        replies = list(finish_tasks(started, self.host.lane_batcher.train(collect_lanes(started))))
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:

@@ -11,16 +11,23 @@ from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-GUARDED_METHODS = ("nbytes", "whole", "variance", "contraction", "problems", "fits")
+GUARDED_METHODS = (
+    "count_bytes",
+    "is_lossless",
+    "get_variance_bound",
+    "get_contraction_factor",
+    "find_problems",
+    "find_length_problem",
+)
 """The methods besides `code` that a run calls. An error in one is reported with the user's file and line."""
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's codec class and return its config class for `uplink:`."""
     cls = check_subclass(extension_point, plugin_ref, Codec, "a codec has code and nbytes")
-    code = wrap_user_method(cls.code, str(plugin_ref.text))
+    code = wrap_user_method(cls.compress, str(plugin_ref.text))
 
-    @wraps(cls.code)
+    @wraps(cls.compress)
     def checked_compress(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
         decoded: Row = code(self, vector, chance)
         if np.shape(decoded) != np.shape(vector):
@@ -29,7 +36,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return decoded
 
     return build_plugin_config(
-        extension_point, plugin_ref, "codec", cls, methods={"code": checked_compress}, wrapped_methods=GUARDED_METHODS
+        extension_point,
+        plugin_ref,
+        "codec",
+        cls,
+        methods={"compress": checked_compress},
+        wrapped_methods=GUARDED_METHODS,
     )
 
 

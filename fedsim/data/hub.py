@@ -115,14 +115,14 @@ class Hub(DatasetConfig):
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
             data = hold_out_per_client(
-                partition(rows.arrays, name, divisor=1.0, texts=rows.class_names), self.test_per_client, seed
+                partition(rows.arrays, name, divisor=1.0, class_names=rows.class_names), self.test_per_client, seed
             )
             return attach_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with summing_loaded_sizes():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
-        data = partition(arrays, name, divisor=divisor, tokens=self.normalise is None)
+        data = partition(arrays, name, divisor=divisor, allow_token_ids=self.normalise is None)
         return normalize_data(hold_out_per_client(data, self.test_per_client, seed), self.normalise)
 
 

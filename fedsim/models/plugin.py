@@ -87,7 +87,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "name",
         base,
         options=options,
-        methods={"module": module},
+        methods={"build_module": module},
         replaceable_keys=OVERRIDABLE_KEYS,
     )
 

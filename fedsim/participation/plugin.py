@@ -20,7 +20,7 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.reference import PluginRef
 
-GUARDED_METHODS = ("problems", "problems_in", "nobody_comes")
+GUARDED_METHODS = ("find_problems", "find_problems_in", "explain_no_participants")
 
 
 @dataclass(frozen=True, eq=False)
@@ -125,7 +125,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return CustomProcess(world.num_clients, inner, str(plugin_ref.text), location, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
-        methods = {"process": Participation.process, "bare": _wrap_subclass_builder(target, plugin_ref)}
+        methods = {"process": Participation.process, "build_base_process": _wrap_subclass_builder(target, plugin_ref)}
         return build_plugin_config(
             extension_point, plugin_ref, "kind", target, methods=methods, wrapped_methods=GUARDED_METHODS
         )
@@ -135,7 +135,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "kind",
         Participation,
         options=options,
-        methods={"bare": process},
+        methods={"build_base_process": process},
         replaceable_keys=("modulate", "select"),
     )
 

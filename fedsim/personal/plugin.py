@@ -6,7 +6,7 @@ from fedsim.core.personal import PersonalMethod
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-GUARDED_METHODS = ("problems", "select_private", "start")
+GUARDED_METHODS = ("find_problems", "select_private", "start")
 """The methods that run while a scenario is read or built. Their errors are reported with the user's file and line."""
 
 

@@ -50,7 +50,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         with running_user_code(str(plugin_ref.text)):
             return target(**self.options()) if isinstance(target, type) else target
 
-    methods = {"build": build, "restores": callable(getattr(target, "restore", None))}
+    methods = {"build": build, "sends_scalars": callable(getattr(target, "restore", None))}
     methods["personalizes"] = callable(getattr(target, "personalize", None))
     return build_plugin_config(extension_point, plugin_ref, "name", TrainingMethod, options=options, methods=methods)
 

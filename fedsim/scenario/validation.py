@@ -154,7 +154,7 @@ def validate_config(
     try:
         with _attribute_errors_to_plugin(cls):
             config = cls(**values)
-            own_check = getattr(cls, "problems", None)  # Defining `problems` is optional.
+            own_check = getattr(cls, "find_problems", None) or getattr(cls, "problems", None)
             problems = [] if own_check in (None, Strategy.find_problems) else list(config.find_problems())
             problems = [] if problems and is_stored_input() else problems
     except (ScenarioError, PluginError, ValueError) as error:

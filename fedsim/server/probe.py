@@ -548,7 +548,7 @@ class BiasVarianceProbe:
         if correction is not None:
             order = order.merge(correction.build_instructions(correction_state, cohort))
         arguments = {node: (params, clients[ids[node]], round, sketch, order.select_clients(ids[node])) for node in ids}
-        parts = grid.call_nodes("probe", arguments)
+        parts = grid.call_nodes("project_updates_for_probe", arguments)
         fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():
             fresh[ids[node]], stale[ids[node]] = deltas, memories

@@ -11,8 +11,9 @@ from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
-from fedsim.analysis import participation, per_client
+from fedsim.analysis import per_client
 from fedsim.analysis.grouping import RunDescription, find_distinguishing_settings
+from fedsim.analysis.participation import compute_participation_grid, summarize_clients
 from fedsim.metrics.csv_text import escape_formula
 from fedsim.metrics.event_json import to_json_types
 from fedsim.service import event_streams, run_comparison
@@ -236,7 +237,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
         limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000,
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
-        return participation.summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
+        return summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
 
     @router.get("/runs/{run}/client-scores", responses=NOT_FOUND_ERROR)
     def client_scores(run: str) -> dict[str, Any]:
@@ -254,9 +255,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, Any]:
         """Return participation rates, averaged over blocks of clients and rounds."""
         count = state.read_run(run)["num_clients"]
-        return participation.compute_participation_grid(
-            state.store, run, count, first=first, last=last, rows=rows, columns=columns
-        )
+        return compute_participation_grid(state.store, run, count, first=first, last=last, rows=rows, columns=columns)
 
 
 def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:

@@ -456,7 +456,7 @@ class SequentialRunner:
             "signals": self._signals,
             "data": data,
             "ray": self._get_ray_session(scenario),
-            "bound_for": final_folder,
+            "destination": final_folder,
         }
         exists = (folder / SCENARIO_FILE).exists()
         if exists and not overwrite and _used_same_objects(folder, scenario):

@@ -346,7 +346,7 @@ def _run_border_trials(
 
 def _list_trainable_names(setting: Scenario) -> frozenset[str] | None:
     """Return the names of a custom model's trainable parameters and buffers. None means all arrays."""
-    if not setting.model.brought:
+    if not setting.model.is_custom_module:
         return None
     layout = build_experiment(setting).trainer.layout
     return frozenset(layout.names + layout.buffers.names)

@@ -28,7 +28,13 @@ NODE_RECORD = "node"
 TIMING_RECORD = "timing"
 PARTITION_QUERY = "where"
 NO_PARTITION = -1
-QUERY_METHODS = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors", "evaluate_clients")
+QUERY_METHODS = (
+    "sum_stored_vectors",
+    "get_lane_size",
+    "find_personalized_clients",
+    "read_client_tensors",
+    "evaluate_clients",
+)
 """The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
 
 

@@ -56,5 +56,5 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return owners
 
     needs_labels = any(option.name == "partition_by" for option in options)
-    methods = {"owners": assign_owners, "by_label": property(lambda self: needs_labels)}
+    methods = {"assign_clients": assign_owners, "needs_class_labels": property(lambda self: needs_labels)}
     return build_plugin_config(extension_point, plugin_ref, "kind", PoolPartition, options=passed, methods=methods)

@@ -65,7 +65,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return _check_owners(assignment, len(labels), clients, plugin_ref)
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"owners": assign_owners}
+        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"assign_clients": assign_owners}
     )
 
 

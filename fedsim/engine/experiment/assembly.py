@@ -130,12 +130,12 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         data = convert_to_regression(data)
     if loss is not None and loss.model_output_kind == "yes or no":
         require_binary_targets(data)
-    if scenario.model.tokens and data.x.dtype != np.int64:
+    if scenario.model.takes_token_ids and data.x.dtype != np.int64:
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes token ids (int64), but the features of {scenario.data.dataset} "
             "are floats; choose another model, or a text dataset"
         )
-    if scenario.model.tokens:
+    if scenario.model.takes_token_ids:
         _check_vocabulary(scenario.model, data, loss)
     uses_channels = (
         scenario.model.is_convolutional or scenario.client.augment or getattr(scenario.data, "normalise", None)
@@ -147,7 +147,7 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
         )
         raise ScenarioError(f"data.layout: {text}, or `layout: channels_first` if the first axis is the channels")
-    if data.x.dtype != np.int64 or scenario.model.tokens or scenario.model.brought:
+    if data.x.dtype != np.int64 or scenario.model.takes_token_ids or scenario.model.is_custom_module:
         return data
     # The features are integers, but not tokens.
     test = None if data.test is None else replace(data.test, x=data.test.x.astype(np.float32))

@@ -116,7 +116,7 @@ class Experiment:
         """
         strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
-        return state, (rule or strategy).diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
+        return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return what decides which metrics a run reports.
@@ -133,7 +133,7 @@ class Experiment:
             "peers": self.gossip_plan is not None,
             "labels": self.task is not None and "accuracy" in self.task.metric_names,
             "optimum": isinstance(self.data, QuadraticData),
-            "memories": scenario.strategy.remembers,
+            "memories": scenario.strategy.stores_updates,
             "audit": scenario.memory.audit is not None and mean is not None,
             "controls": scenario.memory.audit is not None and self._has_control_variates,
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
@@ -165,14 +165,14 @@ class Experiment:
         """Whether each client stores its last update, because the strategy, EF21 or the variance probe needs it."""
         scenario = self.scenario
         uses_ef21 = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
-        return scenario.strategy.remembers or scenario.probe is not None or uses_ef21
+        return scenario.strategy.stores_updates or scenario.probe is not None or uses_ef21
 
     @cached_property
     def client_hooks(self) -> tuple[ClientHooks, ...]:
         """The code that the aggregation rule and its drift correction run on the clients during local training."""
         rule = self.scenario.strategy.rule
         parts = () if rule is None else (rule, rule.get_correction())
-        return tuple(part for part in parts if part is not None and not part.idle)
+        return tuple(part for part in parts if part is not None and not part.has_no_hooks)
 
     @property
     def _has_control_variates(self) -> bool:
@@ -181,7 +181,7 @@ class Experiment:
         correction = None if rule is None else rule.get_correction()
         if correction is None:
             return False
-        return bool(correction.memory_means(correction.start(np.zeros(0, np.float32), self.population)))
+        return bool(correction.get_stored_vector_means(correction.start(np.zeros(0, np.float32), self.population)))
 
     @property
     def stored_vector_names(self) -> tuple[str, ...]:
@@ -397,7 +397,8 @@ class Experiment:
             restores_variance=rule.correction == "variance",
             reports_variance=rule.track_variance,
             tensors=rule.tensors,
-            has_common_start=rule.initialisation == "common" and not getattr(self.scenario.model, "per_node", False),
+            has_common_start=rule.initialisation == "common"
+            and not getattr(self.scenario.model, "has_per_node_init", False),
         )
 
     @cached_property

@@ -126,7 +126,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total_size), np.float32)  # (N, d + b)
         arguments = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))
-        for clients, models in self.grid.call_nodes("export", arguments).values():
+        for clients, models in self.grid.call_nodes("export_models", arguments).values():
             nodes[clients] = models
         mean = np.add.reduce(nodes, axis=0, dtype=np.float64) / count
         return {"nodes": nodes, **self.experiment.trainer.to_state_dict(mean.astype(np.float32))}, nodes

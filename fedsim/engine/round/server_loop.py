@@ -64,7 +64,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     def create_initial_progress(self) -> TrainingState:
         """Return the state before round 1, with a newly initialized global model."""
         # If each of several models is initialized separately, this is the first model's number.
-        number = (0,) if getattr(self.experiment.scenario.model, "per_node", False) else ()
+        number = (0,) if getattr(self.experiment.scenario.model, "has_per_node_init", False) else ()
         server = self.strategy.initialize_state(self.experiment.trainer.create_initial_model(*number))
         _, diagnostics = self.experiment.compute_initial_diagnostics()
         totals = RunTotals.create_initial(self.experiment.population.num_clients, diagnostics)

@@ -201,7 +201,7 @@ def execute_run(
             inputs=inputs,
             ray=ray,
             flower=flower,
-            at=on_phase,
+            on_phase=on_phase,
             fork_server=parent,
             callbacks=callbacks,
         ) as session,
@@ -225,7 +225,7 @@ def open_new_run(
     experiment = build_experiment(scenario, data, inputs)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    with _holding_folder(create_run_folder(out, default, overwrite=overwrite), options.get("bound_for")) as folder:
+    with _holding_folder(create_run_folder(out, default, overwrite=overwrite), options.get("destination")) as folder:
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
 
@@ -277,7 +277,7 @@ def resume(
         signals=signals,
         data=data,
         ray=ray,
-        at=on_phase,
+        on_phase=on_phase,
         repeated_overrides=repeated_overrides,
     ) as session:
         return session if isinstance(session, Run) else Run.from_session(session, session.run())
@@ -300,7 +300,7 @@ def open_existing_run(
     """
     # Check this first, because locking creates the file.
     was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.
-    with _holding_folder(reopen_run_folder(path), options.get("bound_for")) as folder:
+    with _holding_folder(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
         reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)
@@ -309,7 +309,7 @@ def open_existing_run(
         finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
             store = locate_summary_store(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
-            if summary.get("store") and options.get("bound_for") is None:
+            if summary.get("store") and options.get("destination") is None:
                 resend_rounds_to_database(store, *_rebuild_events(previous, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), store, summary)

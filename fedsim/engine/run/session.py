@@ -265,16 +265,16 @@ class RunSession:
                 environment,
                 overlap,
                 grid=grid,
-                run=self.run_id,
-                schedule=environment.compute_running_hash(0),
+                run_id=self.run_id,
+                schedule_hash=environment.compute_running_hash(0),
                 emit=self.recorder.emit,
                 csv=csv,
                 signals=self.signals,
-                checkpoint=self._save_checkpoint,
-                at=self.on_phase,
+                write_checkpoint=self._save_checkpoint,
+                on_phase=self.on_phase,
                 before_round=self._check_folder,
                 callbacks=self.callbacks,
-                metrics=[metric for metric in map(find_metric, reported) if metric.of is not None],
+                custom_metric_definitions=[metric for metric in map(find_metric, reported) if metric.of is not None],
             )
             if isinstance(self.checkpoint_location, CheckpointURL) and isinstance(grid, HostedGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.

@@ -12,7 +12,7 @@ from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
-WRAPPED_METHODS = ("init", "rest")
+WRAPPED_METHODS = ("init", "apply_without_update")
 """The methods besides `apply` that the server calls. An error in one is reported with the user's file and line."""
 
 

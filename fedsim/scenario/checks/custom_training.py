@@ -66,7 +66,7 @@ def check_zeroth_order_strategy(client: LocalTrainingConfig, strategy: Any) -> P
     if client.work.sends_scalars and strategy.name == "stock":
         text = "sends scalars, but Flower's built-in strategies need models; choose another strategy"
         yield ("client", "work"), f"{client.work.name} {text}"
-    elif client.work.sends_scalars and not getattr(strategy, "idle", True):
+    elif client.work.sends_scalars and not getattr(strategy, "has_no_hooks", True):
         text = (
             f"sends only scalars that encode its update, but {strategy.name} needs other vectors too; choose another "
             "strategy"

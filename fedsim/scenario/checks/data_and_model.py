@@ -16,7 +16,7 @@ IMAGE_SIZES = {"digits": 8, "cifar": 32}
 """The width and height of the images in pixels, for the datasets in which they are fixed."""
 
 
-@register_check("data.problems_in")
+@register_check("data.find_problems_in")
 def check_data_files(data: Any, folder: str) -> ProblemIterator:
     """Run the validation that a dataset config defines, for example that its files exist."""
     yield from run_config_check("data", data, folder)
@@ -46,7 +46,7 @@ def check_point_model_dataset(data: Any, model: Any) -> ProblemIterator:
 @register_check("model.name=point")
 def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
     """Check that the `point` model starts with the same dimension as the centers of the `quadratic` dataset."""
-    wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.starts[0])
+    wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.initial_points[0])
     if wanted not in (None, given):
         yield ("model", "init"), f"has {given} numbers, but each center has {wanted}"
 
@@ -103,15 +103,18 @@ def check_image_size(data: Any, model: Any) -> ProblemIterator:
 @register_check("model.convolves", "data.normalise", "client.augment")
 def check_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
-    if hasattr(data, "image_problems_in"):
+    if hasattr(data, "find_image_problems_in"):
         yield from run_config_check("data", data, folder, data.find_image_problems_in)
 
 
-@register_check("data.scale_problems_in")
+@register_check("data.find_scale_problems_in")
 def check_feature_scale(data: Any, model: Any, folder: str) -> ProblemIterator:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
     yield from run_config_check(
-        "data", data, folder, partial(data.find_scale_problems_in, tokens=model.tokens or model.brought)
+        "data",
+        data,
+        folder,
+        partial(data.find_scale_problems_in, tokens=model.takes_token_ids or model.is_custom_module),
     )
 
 

@@ -25,7 +25,7 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> ProblemIterator:
         )
 
 
-@register_check("strategy.problems_in", for_each_strategy=True)
+@register_check("strategy.find_problems_in", for_each_strategy=True)
 def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if data.num_clients is not None:
@@ -47,7 +47,7 @@ def check_devices_fit_population(
         yield ("devices", "invite"), text
 
 
-@register_check("strategy.needs_coins()", for_each_strategy=True)
+@register_check("strategy.get_option_needing_independence()", for_each_strategy=True)
 def check_participation_is_independent(
     participation: Participation, devices: Devices | None, strategy: Any
 ) -> ProblemIterator:

@@ -53,8 +53,8 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     if isinstance(uplink, NoCompression) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
-    has_client_state = inner is not None and (inner.memories or inner.get_correction() is not None)
-    if not (rule.remembers or has_client_state or uplink or probe or scenario.compare):
+    has_client_state = inner is not None and (inner.stored_vectors or inner.get_correction() is not None)
+    if not (rule.stores_updates or has_client_state or uplink or probe or scenario.compare):
         for key, default in get_defaults(MemoryOptions).items():
             # The states of a personalization method use the same storage tier, but are always float32.
             if getattr(scenario.memory, key) != default and not (key == "tier" and scenario.personalization):

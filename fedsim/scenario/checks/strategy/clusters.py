@@ -51,8 +51,11 @@ def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterat
             ("model", "init"),
             f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
         )
-    elif isinstance(strategy, ClusterRule) and len(model.starts) != strategy.num_initial_models:
-        text = f"one starting point for each of its models ({strategy.num_initial_models}), got {len(model.starts)}"
+    elif isinstance(strategy, ClusterRule) and len(model.initial_points) != strategy.num_initial_models:
+        text = f"one starting point for each of its models ({strategy.num_initial_models}), got {len(model.initial_points)}"
         yield ("model", "init"), f"{strategy.name} takes {text}"
-    elif strategy.name == "gossip" and data.num_clients is not None and len(model.starts) != data.num_clients:
-        yield ("model", "init"), f"give one starting point per client ({data.num_clients}), got {len(model.starts)}"
+    elif strategy.name == "gossip" and data.num_clients is not None and len(model.initial_points) != data.num_clients:
+        yield (
+            ("model", "init"),
+            f"give one starting point per client ({data.num_clients}), got {len(model.initial_points)}",
+        )
