@@ -18,11 +18,13 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
+from fedsim.plugins.reference import resolve_reference
 from fedsim.strategies import get_catalog
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
 from fedsim.study.conformance import check, describe_check
+from tests.strategies.cases import mark_full_except
 
 CODE = '''
 import itertools
@@ -321,7 +323,7 @@ def test_faulty_component_fails_the_expected_checks(fault: str, folder: Path) ->
 @pytest.mark.parametrize("fault", RULE_FAULTS)
 def test_each_rule_check_detects_its_fault(fault: str, folder: Path) -> None:
     rule = resolve_reference(f"./own.py:{fault}", str(folder), "").target()
-    checks = {describe_check(law)[0]: law for law in (*LAWS, *CLAIMED)}
+    checks = {describe_check(law)[0]: law for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS)}
     assert [name for name in FAULTS[fault] if checks[name](rule).holds] == []
 
 
@@ -336,8 +338,8 @@ PROCESSES = {
 }
 
 
-@pytest.mark.parametrize("process", PROCESSES.values(), ids=PROCESSES)
-def test_built_in_processes_keep_the_laws(process: Participation) -> None:
+@pytest.mark.parametrize("process", mark_full_except(PROCESSES, "bernoulli", "markov", "cyclic"))
+def test_built_in_processes_pass_the_checks(process: Participation) -> None:
     assert [verdict for law in PARTICIPATION_CHECKS if not (verdict := law(process.process)).holds] == []
 
 
@@ -350,11 +352,11 @@ FORMS: dict[str, Rule] = {name: kind() for name, kind in get_catalog().items() i
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS)
-def test_built_in_rules_keep_what_they_claim(rule: Rule) -> None:
+def test_built_in_rules_pass_the_checks(rule: Rule) -> None:
     assert [verdict for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS[:-1]) if not (verdict := law(rule)).holds] == []
 
 
-def test_a_law_says_its_own_name() -> None:
+def test_verdict_has_the_name_of_its_check() -> None:
     for law in (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS):
         assert law(FedAvg()).name == describe_check(law)[0]
 

@@ -153,7 +153,7 @@ SCENARIO: dict[str, Any] = {
 
 @pytest.fixture
 def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
-    """Let a room have one more file, in a folder of its own."""
+    """Return a function that adds a module to a package, in a temporary folder."""
     catalogues = (
         strategies.get_catalog,
         processes.catalogue,
@@ -209,7 +209,7 @@ def test_new_module_is_discovered_validated_and_run(
         from_dict(scenario)
     add(package, name, text)
     assert fedsim.run(scenario, out=tmp_path / "run").status == "completed"
-    assert f'"{word}"' in dump_json_schema()
+    assert f'"{name}"' in dump_json_schema()
     with pytest.raises(ScenarioError, match="unknown"):
         from_dict({**scenario, "strategy": {**scenario.get("strategy", {"name": "fedavg"}), "unknown": 1}})
 

@@ -37,7 +37,7 @@ CLOSED: dict[str, Callable[[int], float]] = {
 
 
 @pytest.mark.parametrize("kind", get_catalog())
-def test_a_schedule_is_its_closed_form_and_starts_at_the_rate_given(kind: str) -> None:
+def test_schedule_matches_its_closed_form(kind: str) -> None:
     rates = [EXAMPLES[kind].get_lr(0.4, count) for count in range(1, 30)]
     assert rates[0] == 0.4
     assert rates == pytest.approx([CLOSED[kind](count) for count in range(1, 30)], rel=1e-12)

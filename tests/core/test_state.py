@@ -63,13 +63,13 @@ def same(one: Any, other: Any) -> bool:
 def test_state_is_restored_after_its_type_or_size_changed(first: Any, later: Any) -> None:
     saved = pack_state(RuleState(later, 3))
     assert not any(array.dtype.hasobject for array in saved.values())  # which numpy would pickle
-    found = restore_state(Held(first), saved)
-    assert same(found, Held(later, 3)), found
+    found = restore_state(RuleState(first), saved)
+    assert same(found, RuleState(later, 3)), found
 
 
 def test_arrays_without_an_outline_take_the_structure_of_the_template() -> None:
-    saved = flatten_state(Held({"m": np.ones(2)}, 3))
-    assert same(restore_state(Held({"m": np.zeros(2)}), saved), Held({"m": np.ones(2)}, 3))
+    saved = flatten_state(RuleState({"m": np.ones(2)}, 3))
+    assert same(restore_state(RuleState({"m": np.zeros(2)}), saved), RuleState({"m": np.ones(2)}, 3))
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_unsavable_value_is_named_in_the_error(value: Any, pattern: str) -> None
         pack_state(RuleState(value))
 
 
-def test_a_part_that_begins_as_nothing_may_become_a_dataclass() -> None:
-    found = restore_state(Held(None), pack_state(Held({"one": Held(np.ones(2), 1)}, 3)))
-    assert same(found, Held({"one": Held(np.ones(2), 1)}, 3))
+def test_none_may_become_a_dataclass() -> None:
+    found = restore_state(RuleState(None), pack_state(RuleState({"one": RuleState(np.ones(2), 1)}, 3)))
+    assert same(found, RuleState({"one": RuleState(np.ones(2), 1)}, 3))
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build_experiment
+from fedsim.engine.experiment import build
 
 OWN = """
 from dataclasses import dataclass
@@ -58,10 +58,8 @@ def notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Module
         del sys.modules[name]
 
 
-def built(module: ModuleType) -> None:
-    build_experiment(
-        read({"name": "n", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}, {"model": module.Net})
-    )
+def build_experiment(module: ModuleType) -> None:
+    build(read({"name": "n", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}, {"model": module.Net}))
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["before the first run", "between runs"])

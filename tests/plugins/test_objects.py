@@ -90,7 +90,7 @@ def test_an_object_that_cannot_be_copied_is_rejected() -> None:
     process_object = Sticky()
     process_object.clients = (number for number in (4,))  # type: ignore[assignment]
     with pytest.raises(PluginError, match=r"copied .TypeError: .*generator.*its class"):
-        read(BASE, {"participation": who}).participation.process(EnvironmentInfo(1, 4))
+        read(BASE, {"participation": process_object}).participation.process(EnvironmentInfo(1, 4))
 
 
 class Keyed:

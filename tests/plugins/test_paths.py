@@ -110,8 +110,8 @@ def test_every_path_in_an_option_is_an_input(project: Path, kind: str, given: An
     (project / "code_of_mine.py").write_text(NET.format(kind=kind))
     (project / "table.txt").write_text("")
     model = load("s.yaml", [("model", {"name": "./code_of_mine.py:net", "files": given})])
-    assert str(own / "table.txt") in [one.path for one in hash_input_files(model)]
-    assert repr(own / "table.txt") in repr(model.model.options()["files"])
+    assert str(project / "table.txt") in [one.path for one in hash_input_files(model)]
+    assert repr(project / "table.txt") in repr(model.model.options()["files"])
 
 
 def test_only_files_inside_fedsim_folders_count_as_library_code(

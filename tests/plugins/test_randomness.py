@@ -130,14 +130,14 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 
 
 @pytest.mark.parametrize("ask", UNSEEDED)
-def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
+def test_unseeded_generator_is_rejected_only_inside_the_guard(ask: Callable[[], Any]) -> None:
     with seeding_global_generators(1):  # which puts the global generators back
         with rejecting_unseeded_generators(), pytest.raises(UnseededError):
             ask()
         ask()
 
 
-def test_what_has_a_seed_or_a_key_may_be_made() -> None:
+def test_seeded_generators_are_allowed() -> None:
     with seeding_global_generators(1), rejecting_unseeded_generators():
         random.seed(1)
         random.Random(1)

@@ -16,7 +16,7 @@ from jsonschema import Draft7Validator
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build_experiment
+from fedsim.engine.experiment import build
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.reference import resolve_reference
@@ -155,8 +155,8 @@ def test_file_edited_between_loading_and_running_is_rejected(project: Path) -> N
     scenario = load("s.yaml")
     (project / "net.py").write_text((project / "net.py").read_text().replace("relu", "tanh"))
     with pytest.raises(ScenarioError, match=r"model\.name: .*net\.py: "):
-        build_experiment(scenario)
-    assert build_experiment(load("s.yaml")).scenario.model != scenario.model
+        build(scenario)
+    assert build(load("s.yaml")).scenario.model != scenario.model
 
 
 @pytest.mark.slow

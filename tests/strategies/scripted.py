@@ -50,11 +50,11 @@ class ScriptedTrainer:
         for client in clients:
             delta = np.array([self.deltas(round, int(client))], np.float32)
             if build_adjustments is not None:
-                beside = build_adjustments(np.array([client]))
-                shift = 0.0 if beside.shift is None else 0.1 * beside.shift
-                away = delta / 2 - shift
-                delta = beside.rate * (delta - 2 * shift - 0.1 * beside.proximal_mu * away)
-                delta = (delta if beside.start is None else delta + beside.start - params).astype(np.float32)
+                adjustments = build_adjustments(np.array([client]))
+                shift = 0.0 if adjustments.shift is None else 0.1 * adjustments.shift
+                halfway = delta / 2 - shift
+                delta = adjustments.rate * (delta - 2 * shift - 0.1 * adjustments.proximal_mu * halfway)
+                delta = (delta if adjustments.start is None else delta + adjustments.start - params).astype(np.float32)
             yield LaneResult(np.array([client]), delta, np.zeros(1), np.full(1, 2), np.ones(1, np.int64))
 
 

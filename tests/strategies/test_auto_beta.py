@@ -107,7 +107,7 @@ def test_moving_averages_and_beta_match_a_reference_loop() -> None:
     assert (auto.product, auto.square, auto.beta) == pytest.approx((top, bottom, beta), rel=1e-12)
 
 
-def test_it_starts_at_one_half_and_stays_where_nothing_can_be_learnt() -> None:
+def test_beta_starts_at_one_half_and_is_clipped() -> None:
     state = AutoBetaState(0.0, 0.0, 0.5, True)
     assert state.advance(0.0, 0.0, 1.0).beta == 0.5
     estimated = state.advance(3.0, 4.0, 1.0)

@@ -94,7 +94,7 @@ def test_cluster_assignments_are_stored_and_drawn(tmp_path: Path) -> None:
     with open_for_reading(str(tmp_path)) as store:
         assignments = read_cluster_assignments(store, run.summary["run"])
     assert assignments is not None
-    assert assignments.of.shape[0] == 4
+    assert assignments.cluster_ids.shape[0] == 4
     assert draw_clusters([("ours", assignments)], 10.8).startswith(b"\x89PNG")
 
 

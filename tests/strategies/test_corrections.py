@@ -24,7 +24,7 @@ from fedsim.core import Cohort, Correction, Rule, ScenarioError
 from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.sums import LinearSum, Sums, Vector
 from fedsim.scenario import from_dict
-from fedsim.strategies import corrections, get_catalog
+from fedsim.strategies import corrections
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
 from fedsim.strategies.corrections.fedadmm import FedADMM
 from fedsim.strategies.corrections.feddyn import FedDyn
@@ -98,7 +98,7 @@ def test_scaffnew_with_ef21_sends_its_first_update_uncompressed(tmp_path: Path) 
     assert found[0] == found[1]
 
 
-def test_controls_are_as_worked_out_by_hand() -> None:
+def test_control_variates_match_a_hand_calculation() -> None:
     *_, last = simulate(FedAvg(correction=Scaffold()), QuadraticProblem(), COHORTS)
     assert last.correction_state.mean[0] == pytest.approx(-0.38537134, abs=1e-8)
     assert last.memories["control"].ravel().tolist() == pytest.approx([2.84979552, -3.62053819], abs=1e-8)
@@ -116,18 +116,18 @@ EXACT: dict[str, Rule] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", EXACT.values(), ids=EXACT.keys())
-def test_the_optimum_is_reached_whoever_comes(rule: Rule) -> None:
+@pytest.mark.parametrize("rule", mark_full_except(EXACT, "scaffold", "feddyn", "amplified"))
+def test_optimum_is_reached_under_partial_participation(rule: Rule) -> None:
     assert check_reaches_optimum(rule).holds
 
 
-def test_fedavg_stalls_elsewhere_even_with_everybody() -> None:
+def test_fedavg_misses_the_optimum_even_with_full_participation() -> None:
     *_, last = simulate(FedAvg(), QuadraticProblem(), [[0, 1]] * 500)
     assert float(last.params[0]) == pytest.approx(2.914285714, abs=1e-9)
     assert not check_reaches_optimum(FedAvg()).holds
 
 
-def test_scaffnew_and_fedadmm_reach_it_where_their_papers_say() -> None:
+def test_scaffnew_and_fedadmm_reach_the_optimum_in_their_papers_settings() -> None:
     *_, met = simulate(FedAvg(correction=Scaffnew()), QuadraticProblem(steps=1), [[0, 1]] * 1500)
     *_, whole = simulate(FedAvg(correction=FedADMM()), QuadraticProblem(), [[0, 1]] * 1500)
     # eta = |S| / N keeps the model at the mean of what all clients have sent
@@ -214,17 +214,16 @@ def test_wrong_divisor_is_found_by_the_mean_check_although_it_converges() -> Non
 
 # --- conformance checks --------------------------------------------------------------------------------------------
 
-RULES = {name: kind() for name, kind in get_catalog().items() if issubclass(kind, Rule)}
 CORRECTIONS = {name: kind() for name, kind in corrections.get_catalog().items()}
-COMPOSED: dict[str, Rule] = RULES | {
+COMPOSED: dict[str, Rule] = {
     f"{rule.name}-{name}": type(rule)(correction=correction)
     for rule in (FedAvg(), FedAU(), FedStale(), MIFA())
     for name, correction in CORRECTIONS.items()
 }
 
 
-@pytest.mark.parametrize("rule", COMPOSED.values(), ids=COMPOSED.keys())
-def test_every_rule_under_every_correction_keeps_the_laws_of_rules(rule: Rule) -> None:
+@pytest.mark.parametrize("rule", mark_full_except(COMPOSED, *(f"fedstale-{name}" for name in CORRECTIONS)))
+def test_rule_with_correction_passes_the_conformance_checks(rule: Rule) -> None:
     assert [verdict for law in RULE_CHECKS if not (verdict := law(rule)).holds] == []
     assert [verdict for law in CORRECTION_CHECKS[:2] if not (verdict := law(rule)).holds] == []
 
@@ -241,13 +240,13 @@ ZERO_STRENGTH: dict[str, Correction] = {
 def test_correction_of_zero_strength_changes_nothing(rule: Rule, correction: str) -> None:
     alone, with_it = (
         list(simulate(one, QuadraticProblem(), [*COHORTS, [], *COHORTS]))
-        for one in (rule, type(rule)(correction=NOTHING[correction]))
+        for one in (rule, type(rule)(correction=ZERO_STRENGTH[correction]))
     )
     assert [now.params.tobytes() for now in alone] == [now.params.tobytes() for now in with_it]
 
 
 @pytest.mark.parametrize("rule", [MIFA(correction=FedDyn()), FedAvg(correction=FedDyn())], ids=["mifa", "fedavg"])
-def test_nobody_moves_nothing_under_feddyn(rule: Rule) -> None:
+def test_feddyn_changes_nothing_in_an_empty_round(rule: Rule) -> None:
     *_, before, after = simulate(rule, QuadraticProblem(), [[0], [1], [0, 1], []])
     assert after.params.tobytes() == before.params.tobytes()
     assert after.correction_state.h.tobytes() == before.correction_state.h.tobytes()
@@ -267,7 +266,7 @@ def test_correction_does_not_move_the_model_while_the_rule_waits(correction: Cor
     assert len({now.params.tobytes() for now in simulate(rule, QuadraticProblem(), [[0], [1]])}) == 2
 
 
-def test_a_client_comes_back_to_what_it_left_however_long_it_was_away() -> None:
+def test_control_variate_is_unchanged_while_its_client_is_absent() -> None:
     moments = list(simulate(FedAvg(correction=Scaffold()), QuadraticProblem(), [[0], [1], [1], [], [1], [0]]))
     kept = {now.memories["control"][0].tobytes() for now in moments[1:6]}
     assert len(kept) == 1

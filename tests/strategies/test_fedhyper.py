@@ -46,7 +46,7 @@ def test_agreeing_updates_raise_the_rate_and_opposing_ones_lower_it() -> None:
     assert factor_after([9.0, 0.0], [9.0, 0.0], bound=1.0) == 1.0
 
 
-def test_a_round_that_moves_nothing_is_passed_over() -> None:
+def test_round_without_an_update_keeps_the_state() -> None:
     rule, state = FedHyper(), ClientLrState(1.5, np.ones(2))
     assert rule.step(state, Cohort(2, np.zeros(0, np.int64)), {}, None) == (state, None)
     assert rule.step(state, COHORT, {}, None) == (state, None)
@@ -131,7 +131,7 @@ def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:
     assert rates([1.0, 0.0], [0.5, 0.0], last=np.array([1.0, 0.0])) == pytest.approx([1.0, 1.4])
 
 
-def test_the_last_update_goes_down_only_where_steps_look_at_it() -> None:
+def test_last_update_is_sent_only_if_the_step_rule_uses_it() -> None:
     state = ClientLrState(1.0, np.ones(2))
     for form, epsilon, wanted in (("sl", None, []), ("cl", 0.0, []), ("cl", None, ["last"]), ("both", 0.1, ["last"])):
         assert [*FedHyper(form=form, epsilon=epsilon).build_instructions(state, COHORT).shared] == wanted

@@ -74,7 +74,7 @@ def stock(name: str, inner: dict[str, Any] | None = None, **options: Any) -> dic
 
 
 def test_the_table_names_every_strategy_that_ships_with_flower() -> None:
-    assert sorted({*OPTIONS, *REFUSED}) == builtin.list_strategy_names()
+    assert sorted({*OPTIONS, *UNSUPPORTED}) == builtin.list_strategy_names()
     assert len(builtin.list_strategy_names()) == 18
 
 
@@ -156,7 +156,7 @@ def test_a_wrapper_carries_fedprox_to_the_clients(tmp_path: Path) -> None:
 
 def list_errors(strategy: dict[str, Any], **changes: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
-        fedsim.scenario.from_dict(WORLD | {"strategy": strategy} | changes)
+        fedsim.scenario.from_dict(SCENARIO | {"strategy": strategy} | changes)
     return [f"{problem.key}: {problem.message}" for problem in error.value.find_problems]
 
 

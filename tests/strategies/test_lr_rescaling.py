@@ -31,7 +31,7 @@ def noise(round: int, client: int) -> Any:
     return np.random.Generator(np.random.Philox(key=[round, client])).normal(size=D)
 
 
-def begun(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
+def start_strategy(rule: Rule, rates: Callable[[int], float] | None) -> tuple[RuleStrategy, ScriptedGrid]:
     strategy = RuleStrategy(
         rule, population(N, P), lambda r: np.array(COHORTS[r - 1], np.int64), 2, learning_rates=rates
     )

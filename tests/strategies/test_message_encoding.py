@@ -20,7 +20,7 @@ AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 
 @pytest.mark.parametrize("pickler", [None, pickle, cloudpickle], ids=["plain", "pickle", "cloudpickle"])
 @pytest.mark.parametrize("stale", [None, -AWKWARD], ids=["fresh", "fresh-and-stale"])
-def test_a_task_comes_out_as_it_went_in(pickler: object, stale: np.ndarray | None) -> None:
+def test_task_survives_encoding(pickler: object, stale: np.ndarray | None) -> None:
     pickling.register_record_picklers()
     params = np.arange(3, dtype=np.float32)
     sums = {"update": LinearSum(AWKWARD), "innovation": LinearSum(AWKWARD[::-1].copy(), stale, stored=True)}
@@ -61,7 +61,7 @@ def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
     assert np.array_equal(arrived, [[5, 7]] * 4)
 
 
-def test_a_reply_comes_out_as_it_went_in() -> None:
+def test_reply_survives_encoding() -> None:
     pickling.register_record_picklers()
     failure = Failure(4, "raised", "Traceback ...\nValueError: ünsound")
     reply = Reply(1, 7, np.array([3, 9]), {"update": AWKWARD}, {"loss": 1 / 3}, (failure,), {"train": 0.1})
@@ -79,7 +79,7 @@ def test_empty_task_and_empty_reply_survive_encoding() -> None:
     assert records.decode_reply(records.encode_reply(empty)).clients.tolist() == []
 
 
-def test_an_unpickled_record_still_checks_what_is_put_into_it() -> None:
+def test_unpickled_record_still_validates_its_values() -> None:
     pickling.register_record_picklers()
     record = pickle.loads(pickle.dumps(RecordDict({"told": ConfigRecord({"round": 1})})))
     with pytest.raises(TypeError):

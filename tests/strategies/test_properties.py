@@ -117,11 +117,11 @@ def test_restored_state_continues_with_identical_results(rule: Rule) -> None:
 
 
 @each_linear_form
-@pytest.mark.parametrize("weights", [None, A], ids=["uniform", "examples"])
-def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Rule, weights: Any) -> None:
-    if weights is not None and list(replace(rule, weights="examples").find_problems()):
-        return
-    crowd = people(weights)
+@pytest.mark.parametrize("weights", mark_full_except({"uniform": None, "examples": A}, "examples"))
+def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: Any) -> None:
+    if list(replace(rule, weights="examples").find_problems()):
+        weights = None  # This rule supports only uniform weights.
+    crowd = build_population(weights)
     plain = replace(rule, server_optimizer=None)
     _, strategy, grid = play(plain, crowd, [[]], noise, size=D)
     memories = np.zeros((N, D))

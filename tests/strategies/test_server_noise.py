@@ -107,14 +107,14 @@ def test_the_probe_sees_the_noise(normalise: str, clients: int, times: float, tm
 
 def test_unequal_weights_are_accounted_by_the_largest() -> None:
     weights = np.array([0.1, 0.6, 0.3])
-    people = Population(np.array([1, 6, 3]), weights, np.array([0.1, 1.0, 0.5]))
-    assert compute_largest_coefficient(FedAvg(server_noise=1.0, weights="examples"), people) == 0.6
+    population = Population(np.array([1, 6, 3]), weights, np.array([0.1, 1.0, 0.5]))
+    assert compute_largest_coefficient(FedAvg(server_noise=1.0, weights="examples"), population) == 0.6
     inverse = FedAvg(server_noise=1.0, weights="examples", normalise="inverse_probability")
-    assert compute_largest_coefficient(inverse, people) == 1.0
+    assert compute_largest_coefficient(inverse, population) == 1.0
     # whoever is taken away moves the sum by at most its coefficient times a delta of length 1
     for rule in (FedAvg(weights="examples"), inverse):
-        asked = rule.ask(rule.start(np.zeros(1, np.float32), people), Cohort(1, np.arange(3)))["update"].fresh
-        assert asked.max() == compute_largest_coefficient(rule, people)
+        asked = rule.ask(rule.start(np.zeros(1, np.float32), population), Cohort(1, np.arange(3)))["update"].fresh
+        assert asked.max() == compute_largest_coefficient(rule, population)
 
 
 def test_noise_depends_on_the_round_but_not_on_the_participants(tmp_path: Path) -> None:
@@ -267,7 +267,7 @@ def test_epsilon_is_reported_at_each_evaluation(
 )
 def test_settings_without_a_valid_epsilon_are_rejected(changes: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as caught:
-        from_dict({**WORLD, "strategy": PRIVATE, **changes})
+        from_dict({**SCENARIO, "strategy": PRIVATE, **changes})
     assert {problem.key for problem in caught.value.find_problems} == {f"{key}.dp_delta"}
     assert caught.value.exit_code == 2
 

@@ -41,7 +41,7 @@ def run_rule(rule: Any, cohorts: Any = COHORTS) -> list[np.ndarray[Any, Any]]:
 
 
 def updates(transform: UpdateTransform, given: Any, params: Any = None, layout: Layout | None = None) -> Any:
-    """Return what becomes of updates, with x moved by each at rate 1."""
+    """Return the transformed updates, applying each to the model at a learning rate of 1."""
     x = np.zeros(given.shape[1], np.float32) if params is None else params
     state, found = transform.init(x), []
     for round, update in enumerate(given, start=1):
@@ -81,7 +81,7 @@ def test_fedhyper_rates_match_reference_values() -> None:
 
 @pytest.mark.parametrize("transform", [FedHyper(bound=1.0), Amplify(period=2, factor=1.0)], ids=["fedhyper", "amplify"])
 def test_a_transform_of_strength_one_is_fedavg_exactly(transform: UpdateTransform) -> None:
-    plain, other = moved(FedAvg()), moved(FedAvg(server_optimizer=transform))
+    plain, other = run_rule(FedAvg()), run_rule(FedAvg(server_optimizer=transform))
     assert [p.tobytes() for p in plain] == [p.tobytes() for p in other]
 
 
@@ -250,11 +250,11 @@ def test_a_schedule_that_the_server_cannot_follow_is_rejected(schedule: str, key
 def test_empty_round_leaves_the_model_unchanged() -> None:
     for kind in ("adam", "adagrad", "yogi", "adabelief", "lamb", "momentum", "fedhyper"):
         rule = FedAvg(server_optimizer=get_catalog()[kind]())
-        with_empty = moved(rule, [[0, 1], [], [0, 1]])
+        with_empty = run_rule(rule, [[0, 1], [], [0, 1]])
         assert with_empty[1].tobytes() == with_empty[0].tobytes(), kind
 
 
-def test_every_transform_goes_under_every_rule_by_its_word() -> None:
+def test_every_server_optimizer_is_selected_by_its_name() -> None:
     for kind in get_catalog():
         more = ", period: 2, factor: 2" if kind == "amplify" else ""
         scenario = from_dict(
