@@ -36,8 +36,9 @@ import dataclasses, json, sys, tempfile, time
 import fedsim, torch
 from fedsim.engine.experiment import Experiment
 import simulated_cuda
-plan = Experiment.host_plan
-Experiment.host_plan = lambda *args, **options: dataclasses.replace(plan(*args, **options), device="cuda")
+method = "build_host_plan" if hasattr(Experiment, "build_host_plan") else "host_plan"
+plan = getattr(Experiment, method)
+setattr(Experiment, method, lambda *args, **options: dataclasses.replace(plan(*args, **options), device="cuda"))
 for scenario in json.loads(sys.argv[1]):
     seen = []
     record = lambda round, metrics: seen.append(simulated_cuda.counts() | {"cpu_ns": time.process_time_ns()})

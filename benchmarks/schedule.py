@@ -38,7 +38,7 @@ def run_case(name: str, clients: int, rounds: int) -> str:
     }
     if name in configs:
         found = summarize_process(configs[name].process(environment), rounds)
-        return f"mean cohort {found.cohort_sizes.mean():,.1f}, mean gap {found.rounds and _mean_gap(found.gap_histogram):.1f}"
+        return f"mean cohort {found.cohort_sizes.mean():,.1f}, mean gap {_mean_gap(found.gap_histogram):.1f}"
     if name == "hash":
         return schedule_hash(bernoulli.process(environment), rounds)[:16]
     if name == "write and replay":

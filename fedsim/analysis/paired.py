@@ -193,7 +193,7 @@ def log_rank_p_value(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsTo
     fewer than two seeds, no run that reached the target, or no round in which both groups were observed.
 
     >>> late = RoundsToTarget(10, censored=True)
-    >>> round(log_rank_p_value([RoundsToTarget(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
+    >>> round(log_rank_p_value([RoundsToTarget(10)] * 3, [late] * 3), 4)   # 2 of 20 splits are this extreme
     0.1
     >>> log_rank_p_value([late, late], [late, late])
     nan
@@ -242,9 +242,9 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
 
     The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
 
-    The normal approximation is overconfident with few seeds. This count is exact for up to `MAX_RUNS_FOR_EXACT_TEST` runs, and a
-    seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the same seed
-    are positively correlated.
+    The normal approximation is overconfident with few seeds. This count is exact for up to `MAX_RUNS_FOR_EXACT_TEST`
+    runs, and a seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the
+    same seed are positively correlated.
     """
     extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:

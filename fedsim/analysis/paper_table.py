@@ -203,7 +203,8 @@ def _format_caption(comparison: Comparison) -> str:
     failed = f"; {len(comparison.failed)} failed runs are excluded" if comparison.failed else ""
     return (
         f"{name}: mean ± half the {CONFIDENCE_LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
-        f"{failed}.\nBold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
+        f"{failed}.\n"
+        f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}."
     )
 
 

@@ -75,19 +75,19 @@ class _PhaseRunner:
     lanes: bool
     overwrite: bool
     signals: StopSignals
-    say: ProgressCallback | None
+    on_progress: ProgressCallback | None
 
     def run_all(self, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
         results, jobs = split_finished_runs(self.folder, plan, overwrite=self.overwrite)
-        if self.say is not None:
-            self.say(f"{stage}: {len(plan)} runs" + (f", {len(results)} finished before" if results else ""))
+        if self.on_progress is not None:
+            self.on_progress(f"{stage}: {len(plan)} runs" + (f", {len(results)} finished before" if results else ""))
 
         def record(index: int, outcome: RunResult) -> None:
             results[index] = outcome
             # Report progress at every 10%.
-            if self.say is not None and len(results) * 10 // len(plan) > (len(results) - 1) * 10 // len(plan):
-                self.say(f"{stage}: {len(results)} of {len(plan)}")
+            if self.on_progress is not None and len(results) * 10 // len(plan) > (len(results) - 1) * 10 // len(plan):
+                self.on_progress(f"{stage}: {len(results)} of {len(plan)}")
 
         run_study_jobs(
             jobs,
@@ -96,12 +96,12 @@ class _PhaseRunner:
             signals=self.signals,
             on_result=record,
             allow_in_process=True,
-            on_progress=self.say,
+            on_progress=self.on_progress,
         )
         empty = [str(result.summary["empty"]) for result in results.values() if "empty" in result.summary]
-        if self.say is not None:
+        if self.on_progress is not None:
             for reason in dict.fromkeys(empty):
-                self.say(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
+                self.on_progress(f"{stage}: {empty.count(reason)} of {len(plan)} runs trained nothing: {reason}")
         return [results[index] for index in range(len(plan))]
 
 

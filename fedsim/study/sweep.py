@@ -205,8 +205,8 @@ class _RunOptions:
     lanes: bool
     overwrite: bool
     signals: StopSignals
-    tell: Callable[[GridPoint], None] | None
-    say: Callable[[str], None] | None
+    on_result: Callable[[GridPoint], None] | None
+    on_progress: Callable[[str], None] | None
 
 
 def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
@@ -217,20 +217,25 @@ def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[
     for index, (values, _) in enumerate(batch):
         folder = (finished.get(index) or jobs[index]).folder
         points.append(GridPoint(values, plan[index].scenario, folder, finished.get(index)))
-    if options.tell is not None:
+    if options.on_result is not None:
         for point in points[start:]:
             if point.outcome is not None:
-                options.tell(point)
+                options.on_result(point)
 
     def record(index: int, outcome: RunResult) -> None:
         point = points[start + index] = replace(
             points[start + index], outcome=replace(outcome, rerun_reason=rerun_reasons[index])
         )
-        if options.tell is not None:
-            options.tell(point)
+        if options.on_result is not None:
+            options.on_result(point)
 
     run_study_jobs(
-        jobs, options.parallel, lanes=options.lanes, signals=options.signals, on_result=record, on_progress=options.say
+        jobs,
+        options.parallel,
+        lanes=options.lanes,
+        signals=options.signals,
+        on_result=record,
+        on_progress=options.on_progress,
     )
     return [point.outcome for point in points[start:] if point.outcome is not None]
 

@@ -134,7 +134,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
     first, last = _choose_interval(states, rounds, folder)
     rows = folder / ROUNDS_FILE
     if (complete_rounds := count_complete_rounds(rows)) < first.round:
-        message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds, but verification starts after round {first.round}"
+        message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds; verification needs {first.round}"
         return VerificationResult(None, None, (), (*checkpoint_errors, message))
     temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
@@ -158,7 +158,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
             hash=past.scenario_hash,
         )
         new_summary = session.run()
-        result = _compare_runs(first, last, new_summary, folder, out, is_old=past.began_in_old_format)
+        result = _compare_runs(first, last, new_summary, folder, out, has_old_format=past.began_in_old_format)
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += warnings
         if result.differences and past.began_in_old_format:
@@ -212,7 +212,7 @@ def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> 
 
 
 def _compare_runs(
-    first: SavedState, last: SavedState, summary: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
+    first: SavedState, last: SavedState, summary: Mapping[str, Any], folder: Path, out: Path, *, has_old_format: bool
 ) -> VerificationResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
@@ -227,7 +227,7 @@ def _compare_runs(
             run,
             summary["scenario_hash"],
         )
-        differences += _diff_checkpoints(last.checkpoint, repeated, is_old=is_old)
+        differences += _diff_checkpoints(last.checkpoint, repeated, has_old_format=has_old_format)
     if last.params_sha256 is not None:
         differences += _diff_parameters(folder / PARAMS_FILE, out / PARAMS_FILE)
     if last.params_sha256 is not None and (folder / CLIENT_MODELS_FILE).is_file():
@@ -237,11 +237,13 @@ def _compare_runs(
             and filecmp.cmp(folder / CLIENT_MODELS_FILE, out / CLIENT_MODELS_FILE, shallow=False)
         ):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
-    lines = list(_diff_rows(folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, is_old=is_old))
+    lines = list(
+        _diff_rows(folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, has_old_format=has_old_format)
+    )
     return VerificationResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, is_old: bool) -> Iterator[str]:
+def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, has_old_format: bool) -> Iterator[str]:
     """Yield a message for each client state file and each server state array that differs between two checkpoints."""
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
         old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
@@ -255,9 +257,10 @@ def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, is
     # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
     # Release 0.1 also counted bytes and time in runs without `stop`. The rows of rounds.csv hold the same numbers.
     ignored = {OUTLINE, "watch.sent_bytes", "watch.virtual_s"} if OUTLINE not in stored else {OUTLINE}
-    for name in sorted({*stored, *(() if is_old else computed)} - ignored):
+    for name in sorted({*stored, *(() if has_old_format else computed)} - ignored):
         if name not in stored or name not in computed:
-            yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {'missing' if name in computed else 'not computed'}"
+            problem = "missing" if name in computed else "not computed"
+            yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {problem}"
         elif _build_comparison_key(stored[name]) != _build_comparison_key(computed[name]):
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} differs"
 
@@ -266,16 +269,16 @@ def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
 
-def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
+def _diff_rows(before: Path, now: Path, first: int, last: int, *, has_old_format: bool) -> Iterator[str]:
     """Yield a message for each metric that differs between two rounds.csv files after round `first`, except timings."""
     old_rows, new_rows = _read_table(before), _read_table(now)
     for round in range(first + 1, last + 1):
         left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
-        names = left if is_old and left else {**left, **right}
+        names = left if has_old_format and left else {**left, **right}
         for name in (name for name in names if (metric := get_metric_definition(name)) and metric.reproducible):
             values = left.get(name, ""), right.get(name, "")
-            if values[0] != values[1] and not (is_old and name == "dp_epsilon" and _is_looser_bound(*values)):
+            if values[0] != values[1] and not (has_old_format and name == "dp_epsilon" and _is_looser_bound(*values)):
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 

@@ -141,7 +141,7 @@ def run_study_jobs(
     if (
         parallel is None
         and not needs_this_process
-        and _has_expensive_rounds([*jobs.values()], runner, here=allow_in_process)
+        and _has_expensive_rounds([*jobs.values()], runner, allow_in_process=allow_in_process)
     ):
         parallel = count_usable_cores()
     grouping = group_runs_for_batching(
@@ -224,7 +224,7 @@ def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
             import_module(name)
 
 
-def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, here: bool) -> bool:
+def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, allow_in_process: bool) -> bool:
     """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
 
     The estimate uses the first and last run of the lowest seed. `runner` caches the data that the study starts with.
@@ -232,7 +232,7 @@ def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, h
     is_serial = all(job.scenario.engine.kind == "serial" for job in jobs)
     if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= MIN_ROUNDS_FOR_WORKERS:
         return False
-    if not here and any(job.inputs for job in jobs):
+    if not allow_in_process and any(job.inputs for job in jobs):
         return True  # User files could crash this process, and a second worker costs little.
     from fedsim.engine.experiment import build_experiment
     from fedsim.engine.run.auto_engine import estimate_training_seconds

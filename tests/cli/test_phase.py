@@ -20,7 +20,7 @@ CENTERS = np.random.default_rng(0).normal(size=(8, 30)).round(3).tolist()
 SCENARIO: dict[str, Any] = {
     "name": "far and noisy",
     "seed": 1,
-    "rounds": 40,
+    "rounds": 20,
     "data": {"dataset": "quadratic", "centers": CENTERS, "noise": 0.0},
     "model": {"name": "point", "init": [0.0] * 30},
     "client": {"local_steps": 1, "lr": 0.1},
@@ -35,7 +35,7 @@ def phase_map(tmp_path_factory: pytest.TempPathFactory) -> PhaseMap:
     """A phase map whose rows have gradients without noise and gradients that are almost only noise."""
     axes: tuple[Any, Any] = {"participation.probabilities": [0.4, 0.7]}, {"data.noise": [0.0, 50.0]}
     out = tmp_path_factory.mktemp("phase") / "map"
-    return fedsim.phase(SCENARIO, *axes, FAMILY, seeds=4, updates=1, out=out, parallel=1)
+    return fedsim.phase(SCENARIO, *axes, FAMILY, seeds=4, updates=1, probes=3, out=out, parallel=1)
 
 
 @pytest.mark.slow
@@ -80,7 +80,9 @@ def no_plots(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_repeated_phase_map_reuses_finished_runs(phase_map: PhaseMap, capsys: pytest.CaptureFixture[str]) -> None:
     before = {path: path.stat().st_mtime_ns for path in phase_map.folder.glob("*/summary.json")}
     axes: tuple[Any, Any] = {"participation.probabilities": [0.4, 0.7]}, {"data.noise": [0.0, 50.0]}
-    again = fedsim.phase(SCENARIO, *axes, FAMILY, seeds=4, updates=1, out=phase_map.folder, parallel=1, verbose=True)
+    again = fedsim.phase(
+        SCENARIO, *axes, FAMILY, seeds=4, updates=1, probes=3, out=phase_map.folder, parallel=1, verbose=True
+    )
     assert "16 runs, 16 finished before" in capsys.readouterr().out
     assert {path: path.stat().st_mtime_ns for path in phase_map.folder.glob("*/summary.json")} == before
     assert again.table.equals(phase_map.table)

@@ -134,16 +134,21 @@ def test_memory_options_apply_to_clustered_strategies(tmp_path: Path, capsys: py
     assert "warning" not in capsys.readouterr().err
 
 
-def test_dollar_sign_in_a_name_does_not_break_plots(tmp_path: Path) -> None:
-    scenario, run = write(tmp_path, name="budget $x^$"), str(tmp_path / "run")
-    assert main(["run", scenario, "-q", "--out", run]) == 0
-    commands = [
-        ["participation", scenario, "--out", str(tmp_path / "who")],
-        ["report", run, "--out", str(tmp_path / "r.png")],
-        ["profile", scenario, "--rounds", "2", "--out", str(tmp_path / "profile")],
-        ["compare", scenario, "--strategies", "fedavg", "--seeds", "1", "--out", str(tmp_path / "all")],
-    ]
-    assert [main(command) for command in commands] == [0, 0, 0, 0]
+@pytest.mark.parametrize(
+    "command",
+    [
+        "report run --out r.png",
+        "profile s.yaml --rounds 2 --out profile",
+        pytest.param("participation s.yaml --out plots", marks=pytest.mark.full),
+        pytest.param("compare s.yaml --strategies fedavg,fedstale --seeds 1 --out all", marks=pytest.mark.full),
+    ],
+)
+def test_dollar_sign_in_a_name_does_not_break_plots(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["run", write(tmp_path, name="budget $x^$"), "-q", "--out", "run"]) == 0
+    assert main(command.split()) == 0
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ import os
 from contextlib import suppress
 from fedsim.study import forking
 with suppress(ValueError), forking.prestart_fork_server("20", 2):
-    pid = forking.start().pid
+    pid = forking.start_fork_server().pid
     print(*(line.split()[1] for line in open(f"/proc/{pid}/status") if line.startswith("SigBlk")))
     raise ValueError
 print(os.path.exists(f"/proc/{pid}"))

@@ -161,7 +161,8 @@ def format_axis_value(value: Any) -> str:
 
 
 def _format_legend(phase_map: PhaseMap) -> str:
-    strength = f"full color: runner-up has at least {FULL_COLOR_RATIO:g} times the error; hatched: no significant winner (95 %)"
+    strength = f"full color: runner-up has at least {FULL_COLOR_RATIO:g} times the error"
+    strength += "; hatched: no significant winner (95 %)"
     if not phase_map.trials:
         return strength
     agree = f"{phase_map.confirmed_by_distance.confirmed} of {phase_map.confirmed_by_distance.trials} pairs at borders"

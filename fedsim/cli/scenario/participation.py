@@ -74,7 +74,7 @@ def participation(
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
     numbers = summarize_as_numbers(summary, labels, rates)
-    if hasattr(process, "frequencies_of") and summary.probabilities is not None:
+    if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
     kind = _describe_process(loaded.participation)
     _print_summary(

@@ -168,8 +168,8 @@ def print_problem_runs(comparison: Comparison) -> None:
     """Print which runs failed, had no participants, or are missing from the results database."""
     print_failed_runs((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
     print_runs_without_clients((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.entries)
-    if comparison.runs_missing_from_database:
-        count = f"{len(comparison.runs_missing_from_database)} of {len(comparison.entries)} runs are not in the results database"
+    if missing := comparison.runs_missing_from_database:
+        count = f"{len(missing)} of {len(comparison.entries)} runs are not in the results database"
         typer.echo(f"{count}, so their probes and round 0 are missing; pass --overwrite to rerun them", err=True)
 
 

@@ -63,7 +63,8 @@ def _describe_cohorts(estimate: RunEstimate) -> list[str]:
     cohorts = estimate.cohorts
     observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.sampled_rounds:,} rounds"
     sample_note = "" if cohorts.is_exact else f", as in the first {cohorts.sampled_rounds:,} rounds"
-    empty = f"P(empty) {cohorts.empty_probability:.3g}{sample_note}; about {cohorts.empty_probability * estimate.scenario.rounds:,.3g} empty rounds"
+    empty_rounds = cohorts.empty_probability * estimate.scenario.rounds
+    empty = f"P(empty) {cohorts.empty_probability:.3g}{sample_note}; about {empty_rounds:,.3g} empty rounds"
     return [
         f"cohort  {cohorts.expected:,.4g} of {estimate.num_clients:,} clients expected, {observed}",
         f"        {empty} of {estimate.scenario.rounds:,}",

@@ -78,9 +78,8 @@ def reproduce(
         for table in result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
     _print_verdicts(result)
-    typer.echo(
-        f"\n{result.comparison.folder}/: {JSON_FILE}, {HTML_FILE}, {PNG_FILE}, {SVG_FILE}, and the files of `fedsim compare`"
-    )
+    files = ", ".join((JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE))
+    typer.echo(f"\n{result.comparison.folder}/: {files}, and the files of `fedsim compare`")
     print_problem_runs(result.comparison)
 
 
