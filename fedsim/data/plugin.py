@@ -283,12 +283,15 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if not is_data:
         options, argument_names = read_plugin_options(extension_point, plugin_ref, without=DATASET_ARGUMENTS)
         # `**kwargs` receives `lazy` too, as it did before the section had this key.
-        options = tuple(replace(one, is_from_kwargs=False) if one.name == "lazy" else one for one in options)
+        options = tuple(
+            replace(option, is_from_kwargs=False) if option.name == "lazy" else option for option in options
+        )
         # A Dataset is read item by item, so fedsim does not call its `load` method.
         may_have_load = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if may_have_load else None
         if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(DATASET_ARGUMENTS), None) is None:
-            text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {', '.join(DATASET_ARGUMENTS)}"
+            allowed = ", ".join(DATASET_ARGUMENTS)
+            text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {allowed}"
             raise build_mismatch_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, argument_names = (), frozenset()

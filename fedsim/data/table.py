@@ -296,11 +296,11 @@ class Table(DatasetConfig):
             arrays |= {"x_test": rows[main:], "y_test": y[main:]}
         if table.client is not None:
             arrays[CLIENT_ID_ARRAY] = table.client.values
-        numbers = self.label is None or _is_regression(label, answers)
+        is_regression = self.label is None or _is_regression(label, answers)
         if self.label is None and self.client is None and getattr(self.partition, "needs_class_labels", False):
             advice = "use iid or quantity, or name a `client` column"
             raise ScenarioError(f"data.partition.kind: {self.partition.kind} needs a `label` column; {advice}")
-        return self._partition_rows(arrays, seed, folder, numbers=numbers, texts=texts, divisor=1.0)
+        return self._partition_rows(arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=1.0)
 
     def _partition_rows(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
         pooled = partition_arrays(
@@ -316,11 +316,13 @@ class Table(DatasetConfig):
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
         columns = ColumnNames(self.label, self._named_features or None, self.client)
-        arrays, numbers = read_as_release_0_2(resolve_path(self.path, folder), columns)
+        arrays, is_regression = read_as_release_0_2(resolve_path(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":
             texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
-        data = self._partition_rows(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
+        data = self._partition_rows(
+            arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=self.divide_by or 1.0
+        )
         return normalize_data(data, self.normalise)
 
 

@@ -54,7 +54,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         else read_plugin_options(extension_point, plugin_ref, without=SHAPE_ARGUMENTS)
     )
 
-    def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+    def build_module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
         from fedsim.models.modules.tied_weights import find_shared_memory
@@ -87,7 +87,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "name",
         base,
         options=options,
-        methods={"build_module": module},
+        methods={"build_module": build_module},
         replaceable_keys=OVERRIDABLE_KEYS,
     )
 

@@ -2,13 +2,13 @@
 
 A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
 functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
-unchanged if the loss has the attribute `answers = "numbers"`. For token targets, the value is the mean over the
-example's tokens that are not -100.
+unchanged if the loss has the attribute `answers = "numbers"` (or `model_output_kind`, as in `Loss`). For token
+targets, the value is the mean over the example's tokens that are not -100.
 
 A metric is one of these, and receives outputs and targets as `Loss.reshape_for_metrics` shapes them:
 
 - a function that returns one value per example, whose mean is reported;
-- a class with `measure(output, y)`, `add(one, other)` and `value(whole)`, like the built-in metrics;
+- a class with `measure(output, y)`, `add(one, other)` and `value(totals)`, like the built-in metrics;
 - a torchmetrics metric, with `update` and `compute`.
 """
 
@@ -52,15 +52,15 @@ RENAME_ADVICE = "rename it, or give it an attribute `name`"
 def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class that lets `task.loss` select a user's loss function or class."""
     call, options = _make_function_factory(extension_point, plugin_ref)
-    answers = getattr(plugin_ref.target, "answers", "any")
-    if answers not in get_args(OutputKind):
+    output_kind = getattr(plugin_ref.target, "answers", getattr(plugin_ref.target, "model_output_kind", "any"))
+    if output_kind not in get_args(OutputKind):
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"has answers = {answers!r}; it must be one of {', '.join(get_args(OutputKind))}",
+            f"has answers = {output_kind!r}; it must be one of {', '.join(get_args(OutputKind))}",
         )
 
-    def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
+    def compute_per_example(self: Any, output: Tensor, y: Tensor) -> Tensor:
         y = trim_target_padding(output, y)
         needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
@@ -71,16 +71,16 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
                 result = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
         return _to_per_example_losses(plugin_ref, result, len(y))
 
-    def remembered(self: Any) -> dict[str, bytes]:
+    def hash_internal_state(self: Any) -> dict[str, bytes]:
         owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
         hashes = {f"self.{name}": digest for name, digest in fingerprint_state(getattr(owner, "__dict__", {})).items()}
         return hashes | hash_module_variables(owner)
 
     methods = {
-        "of": of,
+        "compute_per_example": compute_per_example,
         "call": _make_guarded_property(call, plugin_ref, "call"),
-        "remembered": remembered,
-        "answers": answers,
+        "hash_internal_state": hash_internal_state,
+        "model_output_kind": output_kind,
     }
     return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
@@ -135,7 +135,7 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
         "better": better,
         "unit": unit,
         "meaning": str(meaning),
-        "signed": True,
+        "can_be_negative": True,
         "name": property(lambda self: name),
     }
     if all(callable(getattr(metric_class, name, None)) for name in ("update", "compute", "reset")):

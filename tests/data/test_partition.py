@@ -16,10 +16,12 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.label_shares import LabelShares
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.data.partitions.natural import Natural
+from fedsim.data.partitions.plugin import EXTENSION_POINT
 from fedsim.data.partitions.quantity import Quantity
 from fedsim.data.partitions.shards import Shards
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.partitions.two_tier import TwoTier
+from fedsim.plugins.reference import PythonObject
 
 LABELS = np.random.default_rng(3).integers(0, 10, 5000)
 POOLED = [
@@ -167,3 +169,11 @@ def test_natural_numbers_clients_by_sorted_value() -> None:
 def test_too_many_clients_are_rejected_with_the_numbers() -> None:
     with pytest.raises(ScenarioError, match=r"\b6000\b.*\b5000\b"):
         Iid().assign_clients(LABELS, 6000, seed=1)
+
+
+@pytest.mark.parametrize("method", ["assign_clients", "owners"])
+def test_a_custom_partition_may_use_either_method_name(method: str) -> None:
+    striped = type("Striped", (), {method: lambda self, labels, clients, seed: np.arange(len(labels)) % clients})
+    for target in (striped, striped()):
+        partition = EXTENSION_POINT.resolve_config_class(PythonObject(target), ".")()
+        assert partition.assign_clients(LABELS[:5], 2, seed=1).tolist() == [0, 1, 0, 1, 0]

@@ -240,3 +240,9 @@ def test_a_custom_loss_may_receive_integer_targets_unchanged(tmp_path: Path, mon
     about["task"] = {"loss": "./more.py:poisson", "metrics": ["./more.py:seen", "mae"]}
     final = fedsim.run(about, out="run").final
     assert 3.5 < final["test_seen"] < 5  # 3 + e^(1/8): what the data hold, not numbers of classes
+
+
+@pytest.mark.parametrize("attribute", ["answers", "model_output_kind"])
+def test_a_custom_loss_may_declare_its_output_kind_under_either_name(attribute: str, scenario: dict[str, Any]) -> None:
+    loss = type("Squared", (), {attribute: "numbers", "__call__": lambda self, output, y: (output - y) ** 2})
+    assert from_dict(scenario | {"task": {"loss": loss}}).task.loss.model_output_kind == "numbers"

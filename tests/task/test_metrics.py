@@ -185,7 +185,7 @@ def test_the_default_metrics_fit_their_loss(kind: str) -> None:
     fitting = [TargetSpec(shape, classes) for shape in ((), (4,)) for classes in (0, 2)]
     targets = next(one for one in fitting if loss.find_target_mismatch(one) is None)
     task = LearningTask(loss=loss).fill_defaults(targets)
-    assert task.metric_names == loss.usual != ()
+    assert task.metric_names == loss.default_metric_names != ()
 
 
 def test_targets_that_do_not_fit_the_loss_are_rejected() -> None:

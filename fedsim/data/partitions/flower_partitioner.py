@@ -36,7 +36,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     defaults = {"partition_by": "label", "seed": None}
     passed = tuple(replace(option, default=defaults.get(option.name, option.default)) for option in options)
 
-    def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         arguments = self.options()
         if "seed" in arguments and arguments["seed"] is None:
             arguments["seed"] = derive_key(seed, "partition.flwr_datasets") % 2**31
@@ -56,5 +56,5 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return owners
 
     needs_labels = any(option.name == "partition_by" for option in options)
-    methods = {"assign_clients": assign_owners, "needs_class_labels": property(lambda self: needs_labels)}
+    methods = {"assign_clients": assign_clients, "needs_class_labels": property(lambda self: needs_labels)}
     return build_plugin_config(extension_point, plugin_ref, "kind", PoolPartition, options=passed, methods=methods)

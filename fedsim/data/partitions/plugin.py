@@ -1,6 +1,6 @@
 """Custom partitions: a user's function or class that assigns each training example to a client.
 
-The function, or the class's method `owners`, is called with `(labels, clients, seed)`.
+The function, or the class's method `assign_clients` (or `owners`), is called with `(labels, clients, seed)`.
 """
 
 from __future__ import annotations
@@ -32,44 +32,45 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if flower_partitioner.is_partitioner(target):
         return flower_partitioner.build_config_class(extension_point, plugin_ref)
     is_class = isinstance(target, type)
-    owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
-    if not callable(owners):
+    method = "owners" if hasattr(target, "owners") else "assign_clients"
+    function = getattr(target, method, None) if is_class or not inspect.isroutine(target) else target
+    if not callable(function):
         raise build_mismatch_error(extension_point, plugin_ref)
-    is_instance = not is_class and owners is not target
+    is_instance = not is_class and function is not target
     options, argument_names = (
         ((), frozenset[str]())
         if is_instance
         else read_plugin_options(extension_point, plugin_ref, without=() if is_class else PARTITION_ARGUMENTS)
     )
     try:
-        if owners is not target:
-            inspect.signature(owners).bind(*([None] if is_class else []), *PARTITION_ARGUMENTS)
+        if function is not target:
+            inspect.signature(function).bind(*([None] if is_class else []), *PARTITION_ARGUMENTS)
         elif not {"labels", "clients"} <= argument_names:
             raise TypeError
     except TypeError:
-        signature = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
+        signature = f"{getattr(function, '__name__', method)}{inspect.signature(function)}"
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
             f"has the signature {signature}, but fedsim calls it with ({', '.join(PARTITION_ARGUMENTS)})",
         ) from None
 
-    def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_clients(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(PARTITION_ARGUMENTS, (labels, clients, seed), strict=True))
         with running_user_code(str(plugin_ref.text), seed):
-            if owners is target:
+            if function is target:
                 assignment = target(**{name: values[name] for name in argument_names}, **self.options())
             else:
                 partitioner = target(**self.options()) if is_class else plugin_ref.copy_target()
-                assignment = partitioner.owners(labels, clients, seed)
-        return _check_owners(assignment, len(labels), clients, plugin_ref)
+                assignment = getattr(partitioner, method)(labels, clients, seed)
+        return _check_assignment(assignment, len(labels), clients, plugin_ref)
 
     return build_plugin_config(
-        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"assign_clients": assign_owners}
+        extension_point, plugin_ref, "kind", PoolPartition, options=options, methods={"assign_clients": assign_clients}
     )
 
 
-def _check_owners(assignment: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
+def _check_assignment(assignment: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
     """Check that a custom partition returned one valid client index per example, and left no client empty."""
     owners = np.asarray(assignment)
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
@@ -87,6 +88,8 @@ def _check_owners(assignment: Any, examples: int, clients: int, plugin_ref: Plug
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", build_config_class
+    "fedsim.partitions",
+    "a partition: assign_clients(labels, clients, seed), as a function or in a class",
+    build_config_class,
 )
-"""The extension point for plugin references under `data: {partition: {kind: ...}}`."""
+"""Describes how fedsim loads a custom partition that is named in `data.partition.kind`."""

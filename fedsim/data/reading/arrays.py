@@ -49,7 +49,7 @@ def partition_arrays(
     source, names : for error messages, the name of the file or function, and the names of all arrays in it.
     test_fraction : the share held out if there is no x_test; stratified by label, or by client if they are natural.
     divisor : the features are divided by it. uint8 features need one, even if it is 1.
-    is_regression : whether y holds regression targets even if all are whole. See `reading.targets`.
+    is_regression : whether y holds regression targets even if all are whole.
     allow_token_ids : whether int64 features may be token ids. They then stay int64, unless they are divided.
     class_names : the name of each class, if the labels were text.
 

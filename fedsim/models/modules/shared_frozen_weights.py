@@ -1,8 +1,8 @@
 """Share a model's large frozen parameters between processes, so that each machine holds them only once.
 
 The main process, the workers and the runs of a study each build their own copies of the module for training and
-evaluation. `share_frozen_parameters` moves the frozen parameters of each copy into one memory segment. A parameter is replaced
-only by identical bytes, so sharing cannot change a result.
+evaluation. `share_frozen_parameters` moves the frozen parameters of each copy into one memory segment.
+A parameter is replaced only by identical bytes, so sharing cannot change a result.
 
 On Linux a segment is an anonymous, sealed file. Other processes of the same user find it through an empty marker file
 whose name gives the holder's process id and file descriptor. The system frees the segment when its last user ends, even
@@ -57,8 +57,10 @@ def share_frozen_parameters(
     Examples
     --------
     >>> first, second = (nn.Embedding.from_pretrained(torch.ones(1 << 16, 64)) for _ in range(2))
-    >>> [*share_frozen_parameters(first)], [*share_frozen_parameters(second)], first.weight.data_ptr() == second.weight.data_ptr()
-    (['weight'], ['weight'], True)
+    >>> [*share_frozen_parameters(first)], [*share_frozen_parameters(second)]
+    (['weight'], ['weight'])
+    >>> first.weight.data_ptr() == second.weight.data_ptr()
+    True
     """
     frozen = _find_shareable(module)
     if sum(value.nbytes for value in frozen.values()) < MIN_SHARED_MODEL_BYTES:

@@ -59,10 +59,10 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
     folder : an existing folder.
     """
     layers = _find_fully_trained_layers(config, module)
-    factors = [f"{name}.lora_{factor}." for name, _ in iterate_adapted_layers(module) for factor in "AB"]
+    factors = tuple(f"{name}.lora_{factor}." for name, _ in iterate_adapted_layers(module) for factor in "AB")
     prefixes = (*factors, *(f"{name}." for name in layers))
     tensors = {
-        f"base_model.model.{name.replace(f'.{PEFT_ADAPTER_NAME}.', '.') if name.startswith(tuple(factors)) else name}": (
+        f"base_model.model.{name.replace(f'.{PEFT_ADAPTER_NAME}.', '.') if name.startswith(factors) else name}": (
             torch.from_numpy(np.array(trained[name])) if name in trained else value.detach().cpu().clone()
         )
         for name, value in module.state_dict().items()

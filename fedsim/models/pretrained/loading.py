@@ -126,7 +126,7 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
         layer.float().requires_grad_(True)
         layer.register_forward_pre_hook(_cast_to_float32)
     for weight in module.parameters():
-        # The weights are views of the mapped file. It is unmapped once `share_frozen` has replaced the large ones.
+        # The weights are views of the mapped file. It is unmapped once the large ones have moved to shared memory.
         if weight.nbytes < MIN_SHARED_TENSOR_BYTES or (weight.requires_grad and model.lora is None):
             weight.data = weight.data.clone()
     if model.head == "image_classification":

@@ -133,8 +133,12 @@ def truncate_prompt_and_response(prompt: list[int], response: list[int], limit: 
 
     The prompt is cut only as far as is needed to leave half of the limit to the response.
 
-    >>> truncate_prompt_and_response([1], [5, 6, 7, 8], 4), truncate_prompt_and_response([1, 2, 3, 4], [5, 6, 7], 4), truncate_prompt_and_response([1, 2, 3, 4], [5], 4)
-    (([1], [5, 6, 7]), ([3, 4], [5, 6]), ([2, 3, 4], [5]))
+    >>> truncate_prompt_and_response([1], [5, 6, 7, 8], 4)
+    ([1], [5, 6, 7])
+    >>> truncate_prompt_and_response([1, 2, 3, 4], [5, 6, 7], 4)
+    ([3, 4], [5, 6])
+    >>> truncate_prompt_and_response([1, 2, 3, 4], [5], 4)
+    ([2, 3, 4], [5])
     """
     response = response[: max(limit - len(prompt), limit // 2)]
     return prompt[max(0, len(prompt) + len(response) - limit) :], response

@@ -54,7 +54,9 @@ def compute_aggregation_error_rank(coefficients: Vector, rank: int) -> int:
 
     If the coefficients sum to 1, one client's term follows from the others, and the rank is lower.
 
-    >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8), compute_aggregation_error_rank(np.array([2.0, 0.5, 0.0]), 8)
-    (8, 16)
+    >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8)
+    8
+    >>> compute_aggregation_error_rank(np.array([2.0, 0.5, 0.0]), 8)
+    16
     """
     return rank * (int(np.count_nonzero(coefficients)) - int(abs(coefficients.sum() - 1.0) < 1e-12))
