@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
-from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -164,11 +163,11 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         state = self.state or self.initialize_state(arrays["params"].numpy())
         cohort = Cohort(server_round, self.participation(server_round))
         clusters: ClusterState = state.rule
-        question = self.rule.build_query(clusters.clustering, cohort)
-        self._num_extra_models = self._count_extra_models(clusters, question)
-        if question is not None:
+        query = self.rule.build_query(clusters.clustering, cohort)
+        self._num_extra_models = self._count_extra_models(clusters, query)
+        if query is not None:
             clustering, placement = self.rule.assign_clients(
-                clusters.clustering, cohort, self._query_clients(question, clusters, server_round, nodes)
+                clusters.clustering, cohort, self._query_clients(query, clusters, server_round, nodes)
             )
             clusters = replace(clusters, clustering=clustering)
             if placement is not None:
@@ -191,31 +190,28 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return messages
 
     def _query_clients(
-        self, question: ClientQuery, clusters: ClusterState, round: int, grid: NodeGrid
+        self, query: ClientQuery, clusters: ClusterState, round: int, grid: NodeGrid
     ) -> npt.NDArray[Any]:
         """Return the data on which clients are clustered, one row per client: losses under all models, or updates."""
-        clients = np.arange(len(clusters.cluster_of)) if question.clients is None else question.clients
-        if question.kind == "losses":
+        clients = np.arange(len(clusters.cluster_of)) if query.clients is None else query.clients
+        if query.kind == "losses":
             models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
-            return self._collect_client_rows(clients, lambda indices: ("losses", models, clients[indices]), grid)
+            return self._collect_client_rows(grid, "compute_client_losses", models, clients)
         rows = np.zeros((len(clients), self._projection.width))
         for model, cluster_state in enumerate(clusters.server_states):
             positions = np.flatnonzero(clusters.cluster_of[clients] == model)
             if len(positions):
-                build_call = partial(self._build_training_arguments, cluster_state.params, clients[positions], round)
-                rows[positions] = self._collect_client_rows(clients[positions], build_call, grid)
+                arguments = cluster_state.params, clients[positions], round, self._projection
+                rows[positions] = self._collect_client_rows(grid, "project_updates", *arguments)
         return rows
 
-    def _build_training_arguments(self, params: Parameters, clients: Ids, round: int, indices: Ids) -> tuple[Any, ...]:
-        return "deltas", params, clients[indices], round, self._projection
-
     def _collect_client_rows(
-        self, clients: Ids, build_call: Callable[[Ids], tuple[Any, ...]], grid: NodeGrid
+        self, grid: NodeGrid, method: str, params: Parameters, clients: Ids, *arguments: Any
     ) -> npt.NDArray[Any]:
-        """Call a method on the clients' nodes, and return one row per client."""
+        """Call `method(params, clients, *arguments)` on each node with its own clients. Return one row per client."""
         positions = dict(group_by_node(clients, self.num_nodes))
-        calls = {node: build_call(indices) for node, indices in positions.items()}
-        answers = grid.call_nodes(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
+        calls = {node: (params, clients[indices], *arguments) for node, indices in positions.items()}
+        answers = grid.call_nodes(method, calls)
         rows = np.concatenate([answers[node] for node in positions])
         sorted_rows = np.empty_like(rows)
         sorted_rows[np.concatenate([*positions.values()])] = rows  # From the order of nodes to the order of `clients`.
@@ -322,9 +318,9 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         )
         return self._with_extra_models(cluster_bytes, num_extra_models)
 
-    def _count_extra_models(self, clusters: ClusterState, question: ClientQuery | None) -> int:
+    def _count_extra_models(self, clusters: ClusterState, query: ClientQuery | None) -> int:
         """Return how many additional models each client receives in order to compare their losses."""
-        return len(clusters.server_states) - 1 if question is not None and question.kind == "losses" else 0
+        return len(clusters.server_states) - 1 if query is not None and query.kind == "losses" else 0
 
     def _with_extra_models(self, extra_bytes: tuple[int, int] | None, num_extra_models: int) -> tuple[int, int] | None:
         """Add to a client's (download, upload) bytes the extra models that it downloads to compare their losses."""

@@ -74,9 +74,14 @@ class GossipStrategy(Strategy):
     """
 
     def __init__(
-        self, rule: Gossip, world: EnvironmentInfo, participation: Callable[[int], Ids], num_nodes: int
+        self, rule: Gossip, environment_info: EnvironmentInfo, participation: Callable[[int], Ids], num_nodes: int
     ) -> None:
-        self.rule, self.environment_info, self.participation, self.num_nodes = rule, world, participation, num_nodes
+        self.rule, self.environment_info, self.participation, self.num_nodes = (
+            rule,
+            environment_info,
+            participation,
+            num_nodes,
+        )
         self.state: GossipState | None = None
         self._round: _OpenRound | None = None
 

@@ -115,7 +115,7 @@ class LoraServer:
         after: ServerState,
         cohort: Cohort,
         sums: Sums,
-        used: Coefficients | None,
+        update_coefficients: Coefficients | None,
         rate: float,
     ) -> tuple[ServerState, LoraAggregationError | None]:
         """Apply the LoRA method's corrections after a server step. Return the final state and the aggregation error.
@@ -125,7 +125,7 @@ class LoraServer:
         before, after : the state before and after the strategy's step.
         cohort : the clients that replied.
         sums : the results of all requests.
-        used : the coefficients of the rule's update.
+        update_coefficients : the coefficients of the rule's update.
         rate : the server's learning rate.
         """
         after = self._restore_paused(before, after, cohort.round)
@@ -136,11 +136,13 @@ class LoraServer:
         )
         if not self.adapters.lora.updates_base_weights:
             return after, result
-        assert used is not None, "a scenario with a moving base has a linear rule"
-        coefficients, rows = rate * used.fresh, sums[UPDATES_REQUEST]
-        if used.stale is not None:
+        assert update_coefficients is not None, "a scenario with a moving base has a linear rule"
+        coefficients, rows = rate * update_coefficients.fresh, sums[UPDATES_REQUEST]
+        if update_coefficients.stale is not None:
             ids, stored = StoredRows.split_result(sums[STORED_UPDATES_REQUEST])
-            coefficients = np.concatenate([coefficients, rate * used.stale[np.searchsorted(self.client_ids, ids)]])
+            coefficients = np.concatenate(
+                [coefficients, rate * update_coefficients.stale[np.searchsorted(self.client_ids, ids)]]
+            )
             rows = np.concatenate([rows, stored])
         params = self._correct_base_weights(after.params, coefficients, rows)
         rank = compute_aggregation_error_rank(coefficients, self.adapters.lora.rank)

@@ -18,7 +18,8 @@ run's own strategy includes it. The closed form, for a step that uses the sum un
 
 Under a buffered server the M cohorts are the next M buffers of the schedule, each with the staleness of its updates.
 The deltas are still those at the current model. The estimate therefore shows what the clients' speeds and the staleness
-weights do to the update. `BiasVarianceProbe.measure_staleness_error` reports separately what it costs that the model has moved since.
+weights do to the update. `BiasVarianceProbe.measure_staleness_error` separately reports the error from
+training on an old model.
 
 With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.lora_probe`). The values for the
 factors are reported beside them.
@@ -109,7 +110,8 @@ def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
     """Return a unique label for each strategy: its name, followed by the options that are not at their default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> build_strategy_labels([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
+    >>> changed = FedStale(probabilities=(0.5,) * 60, on_empty="skip")
+    >>> build_strategy_labels([FedStale(), FedStale(beta=0.0), changed, FedStale()])
     ['fedstale', 'fedstale_0', 'fedstale_60-values_skip', 'fedstale-2']
     """
     tags: list[str] = []
@@ -328,7 +330,7 @@ class BiasVarianceProbe:
     def __init__(
         self,
         scenario: Scenario,
-        world: EnvironmentInfo,
+        info: EnvironmentInfo,
         population: Population,
         size: int,
         adapters: AdapterLayout | None = None,
@@ -338,16 +340,16 @@ class BiasVarianceProbe:
         self.interval, self.num_draws = scenario.probe.every, scenario.probe.draws
         self.rule: Rule = replace(scenario.strategy, server_optimizer=None)
         self.population = population
-        self.projection, self.num_parameters = RandomProjection(world.seed, size), size
+        self.projection, self.num_parameters = RandomProjection(info.seed, size), size
         self.adapters = adapters if adapters is not None and adapters.layer_names else None
-        self._unprojected = RandomProjection(world.seed, size, exact=True)
+        self._unprojected = RandomProjection(info.seed, size, exact=True)
         self.noise = privacy.build_server_noise(scenario, population)
         self.independent_probabilities: Vector | None = None
         self._draw_cohorts: Callable[[int], list[Cohort]]
         if arrivals is None:
-            faults, probabilities = scenario.faults, get_independent_probabilities(scenario.participation, world)
-            sample_cohort = make_cohort_sampler(scenario.participation, world, faults)
-            held_out = draw_held_out_clients(scenario.evaluate.held_out, world.num_clients, world.seed)
+            faults, probabilities = scenario.faults, get_independent_probabilities(scenario.participation, info)
+            sample_cohort = make_cohort_sampler(scenario.participation, info, faults)
+            held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
 
             def draw_cohorts(round: int) -> list[Cohort]:
                 drawn = (sample_cohort(round, draw) for draw in range(self.num_draws))

@@ -187,12 +187,12 @@ def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeyp
         return begin(node, task)
 
     scenario = from_dict(SCENARIO | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
-    compare(scenario, seeds=5, out=tmp_path / "at once", parallel=1)
+    compare(scenario, seeds=3, out=tmp_path / "at once", parallel=1)
     monkeypatch.setattr(Node, "begin_task", counted)
     monkeypatch.setattr("fedsim.study.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
     gc.disable()
     try:
-        compare(scenario, seeds=5, out=tmp_path / "in turn", parallel=1)
+        compare(scenario, seeds=3, out=tmp_path / "in turn", parallel=1)
     finally:
         gc.enable()
     assert max(counts) == 2

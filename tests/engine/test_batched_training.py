@@ -80,6 +80,7 @@ def test_kernel_is_named_in_log_and_summary(tmp_path: Path, caplog: pytest.LogCa
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_batched_results_do_not_depend_on_number_of_hosts(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     work = {"local_steps": 3, "batch_size": 8, "lr": 0.05, "lane": 2}
     source = scenario(tmp_path, "cnn", client=work, rounds=4)

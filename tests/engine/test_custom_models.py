@@ -319,7 +319,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["my_model", "lora_tiny"])
+@pytest.mark.parametrize("name", full_except(["my_model", "lora_tiny"], "lora_tiny"))
 def test_an_example_runs_from_its_own_folder(name: str, tmp_path: Path) -> None:
     folder = shutil.copytree(ROOT / "examples" / name, tmp_path / name)
     found = fedsim.run(folder / "scenario.yaml", out=tmp_path / "run")

@@ -35,14 +35,14 @@ SCENARIO: dict[str, Any] = {
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("name", ["fedstale", "gossip"])
-def test_worker_processes_equal_serial_also_after_resume(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("hosts", [pytest.param(1, marks=pytest.mark.full), 3])
+def test_worker_processes_equal_serial_also_after_resume(name: str, hosts: int, tmp_path: Path) -> None:
     scenario = SCENARIO | ({} if name == "fedstale" else {"strategy": {"name": name}, "probe": None, "memory": {}})
     alone = fedsim.run(scenario, out=tmp_path / "alone", engine={"kind": "serial"})
-    for hosts in (1, 3):
-        run = fedsim.run(scenario, out=tmp_path / f"{hosts}", engine={"kind": "processes", "hosts": hosts})
-        assert run.summary["engine"]["kind"] == "processes"
-        for key in ("params_sha256", "schedule_hash", "scenario_hash", "final", "probe"):
-            assert run.summary[key] == alone.summary[key], key
+    run = fedsim.run(scenario, out=tmp_path / "hosts", engine={"kind": "processes", "hosts": hosts})
+    assert run.summary["engine"]["kind"] == "processes"
+    for key in ("params_sha256", "schedule_hash", "scenario_hash", "final", "probe"):
+        assert run.summary[key] == alone.summary[key], key
     half = fedsim.run(scenario, out=tmp_path / "half", engine={"kind": "processes", "hosts": 2}, rounds=3)
     assert resume(half.folder, rounds=6).summary["params_sha256"] == alone.summary["params_sha256"]
 

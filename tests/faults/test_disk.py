@@ -17,6 +17,7 @@ from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError
 from fedsim.engine.run.run import execute_run, resume
+from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
 
 pytestmark = pytest.mark.faults
@@ -34,7 +35,9 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @needs_root
-@pytest.mark.parametrize("point", ["record", "checkpoint.open", "checkpoint.nodes", "checkpoint.manifest"])
+@pytest.mark.parametrize(
+    "point", full_except(["record", "checkpoint.open", "checkpoint.nodes", "checkpoint.manifest"], 0, 2)
+)
 def test_full_disk_exits_with_code_8_and_run_resumes(point: str, disk: Path) -> None:
     filler = disk / "filler"
 

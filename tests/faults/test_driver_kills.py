@@ -21,7 +21,7 @@ pytestmark = pytest.mark.faults
 
 PHASES = ("choose", "send", "collect", "step", "record", "save")
 WRITING = ("checkpoint.open", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename", "checkpoint.prune")
-QUICK = (("fedstale", "checkpoint.rename"), ("gossip", "checkpoint.nodes"))
+QUICK = (("gossip", "checkpoint.nodes"),)
 """The other cases are marked `full`. The test with a kill in every round also covers each point once."""
 Killed = Callable[[dict[str, Any], Path, list[tuple[str, int]]], Run]
 

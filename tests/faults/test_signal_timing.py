@@ -162,7 +162,7 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
             ("mifa", "choose", ProcessHosts, "_stop_host"),
             ("mifa", "choose", ProcessHosts, "_fork"),
             ("mifa", "choose", ProcessHosts, "replace"),
-            ("mifa", "choose", HostedGrid, "replace_lost"),
+            ("mifa", "choose", HostedGrid, "replace_lost_hosts"),
             ("gossip", "choose", ProcessHosts, "replace"),
             ("gossip", "step", ProcessHosts, "_diagnose_loss"),  # The deferred signal replaces the error.
         ],
@@ -180,11 +180,11 @@ def test_signal_during_host_replacement_saves_no_empty_state(
     def at(*reached: Any) -> None:
         if reached == (phase, 4):  # Round 3 has no checkpoint, so the signal would write a new one.
             assert cut.loop is not None
-            killed.append(cast("Any", cut.loop.grid).hosts.places[1].process)
+            killed.append(cast("Any", cut.loop.grid).hosts.processes[1].pid)
             os.kill(killed[0], signal.SIGKILL)
 
     monkeypatch.setattr(owner, name, signalling(getattr(owner, name), lambda: killed))
-    with open_new_run(from_dict(settings, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
+    with open_new_run(from_dict(settings, ON_HOSTS), out=tmp_path / "cut", on_phase=at) as cut, pytest.raises(Stopped):
         cut.run()
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
     assert (tmp_path / "cut" / "params.npz").exists() == (strategy == "mifa")  # Only the driver's model survives.

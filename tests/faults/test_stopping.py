@@ -30,7 +30,9 @@ CONDITIONS: dict[str, tuple[dict[str, Any], str]] = {
 @pytest.mark.parametrize(
     ("strategy", "condition"),
     [
-        *(("fedstale", condition) for condition in CONDITIONS),
+        ("fedstale", "target of an accuracy"),
+        ("fedstale", "bytes"),
+        *(pytest.param("fedstale", name, marks=pytest.mark.full) for name in ("target of a loss", "patience")),
         ("gossip", "patience"),
         *(pytest.param("gossip", one, marks=pytest.mark.full) for one in CONDITIONS if one != "patience"),
     ],

@@ -23,7 +23,7 @@ from fedsim.engine.run.run import execute_run, resume
 
 
 def killer(point: str, round: int) -> Callable[[str, int], None]:
-    """Return an `at` hook that kills this process at one point of one round."""
+    """Return an `on_phase` hook that kills this process at one point of one round."""
 
     def at(here: str, now: int) -> None:
         if (here, now) == (point, round):

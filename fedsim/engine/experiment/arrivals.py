@@ -22,7 +22,7 @@ MAX_CHECKED_ARRIVALS = 20_000
 
 
 def build_arrival_schedule(
-    server: BufferedServer, environment: ParticipationSimulator, world: EnvironmentInfo, faults: Faults | None
+    server: BufferedServer, environment: ParticipationSimulator, info: EnvironmentInfo, faults: Faults | None
 ) -> ArrivalSchedule:
     """Return the schedule on which client updates arrive at an asynchronous server.
 
@@ -33,14 +33,14 @@ def build_arrival_schedule(
     ------
     ScenarioError : the scenario's `server` section does not fit the number of clients.
     """
-    if problems := [f"server.{key}: {message}" for key, message in server.find_problems_in(world)]:
+    if problems := [f"server.{key}: {message}" for key, message in server.find_problems_in(info)]:
         raise ScenarioError("\n".join(problems))
     if server.file is not None:
-        return read_arrivals(resolve_path(server.file, world.folder), world.num_clients).drop_stale_updates(
+        return read_arrivals(resolve_path(server.file, info.folder), info.num_clients).drop_stale_updates(
             server.max_staleness
         )
     assert environment.clock is not None, "a buffered server always has a clock"
-    mean_clock, all_clients = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
+    mean_clock, all_clients = replace(environment.clock, jitter=0.0), np.arange(info.num_clients)
     durations = mean_clock.compute_completion_seconds(
         1, all_clients, environment.local_steps, *environment.count_message_bytes(1)
     )

@@ -184,12 +184,12 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data(scenario, data)
-    world = build_environment_info(scenario, data, inputs)
+    info = build_environment_info(scenario, data, inputs)
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     server = scenario.buffered_server
     devices = Devices() if scenario.devices is None and server is not None else scenario.devices
-    process, clock = build_process_and_clock(scenario.participation, devices, world)
+    process, clock = build_process_and_clock(scenario.participation, devices, info)
     strategy = scenario.strategy
     if strategy.name == "stock" and (nodes := scenario.count_nodes(data.num_clients)) != data.num_clients:
         text = f"a built-in Flower strategy needs one client per node; write nodes: {data.num_clients}, got {nodes}"
@@ -232,9 +232,9 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
                 "probe: cannot be used with `devices.deadline_s` or `invite`, because the participants then depend on "
                 "the clients' speeds; remove `probe` or these keys"
             )
-        make_cohort_sampler(scenario.participation, world, scenario.faults)
+        make_cohort_sampler(scenario.participation, info, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
-        strategy.get_graph(world, 1)  # Read the graph's file now, while `build_experiment` checks for changes.
+        strategy.get_graph(info, 1)  # Read the graph's file now, while `build_experiment` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
     if scenario.stop is not None and scenario.stop.metric is not None:
         reason = explain_missing_metric(experiment, scenario.stop.metric)
@@ -281,5 +281,6 @@ def _check_probe(rule: Rule, population: Population, size: int, name: str) -> No
     if not linear and size > MAX_UNPROJECTED_SIZE:
         raise ScenarioError(
             f"probe: {name} is not linear in the clients' updates, so it cannot be probed with random "
-            f"projections; use a model with at most {MAX_UNPROJECTED_SIZE} parameters (this one has {size}), or remove `probe`"
+            f"projections; use a model with at most {MAX_UNPROJECTED_SIZE} parameters "
+            f"(this one has {size}), or remove `probe`"
         )

@@ -293,7 +293,8 @@ class Experiment:
         weights = self.population.weights
         evaluator = Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
         if self.task is not None:
-            evaluator.check_model_and_loss()  # This explains a faulty model or loss better than building the trainer would.
+            # This explains a faulty model or loss better than building the trainer would.
+            evaluator.check_model_and_loss()
             evaluator.use_kernel(self.trainer.kernel_choice.kernel)
         return evaluator
 

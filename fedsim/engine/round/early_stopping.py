@@ -41,9 +41,9 @@ class EarlyStopping:
     def observe_metrics(self, stop: EarlyStoppingConfig | None, values: Mapping[str, float]) -> EarlyStopping:
         """Return the early stopping state updated with the monitored metric, if `values` contains that metric.
 
-        >>> stopping = EarlyStopping()
+        >>> stopping, stop = EarlyStopping(), EarlyStoppingConfig(metric="test_loss", patience=2)
         >>> for loss in (3.0, 2.0, 2.5):
-        ...     stopping = stopping.observe_metrics(EarlyStoppingConfig(metric="test_loss", patience=2), {"test_loss": loss})
+        ...     stopping = stopping.observe_metrics(stop, {"test_loss": loss})
         >>> stopping.best_value, stopping.latest_value, stopping.values_since_best
         (2.0, 2.5, 1)
         """

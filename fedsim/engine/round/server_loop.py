@@ -199,9 +199,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         cluster_of_client = np.zeros(self.experiment.population.num_clients, np.int64)
         for number, (_, members) in enumerate(models):
             cluster_of_client[members] = number
-        return {**to_state_dict(params), **cluster_tensors, "cluster": cluster_of_client}, np.stack(
-            [model for model, _ in models]
-        )
+        arrays = {**to_state_dict(params), **cluster_tensors, "cluster": cluster_of_client}
+        return arrays, np.stack([model for model, _ in models])
 
     def cancel_evaluations(self) -> None:
         """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""

@@ -350,8 +350,8 @@ def open_existing_run(
             and list_checkpoints(session.checkpoint_location)
         ):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS_FILE} holds {recorded_rounds} complete rounds, fewer than any checkpoint needs; "
-                "restore the file, or start again with `fedsim run --overwrite`"
+                f"{folder.path}: {ROUNDS_FILE} holds {recorded_rounds} complete rounds, fewer than any checkpoint "
+                "needs; restore the file, or start again with `fedsim run --overwrite`"
             )
         if session.restored_checkpoint is None and first_unusable is None and previous.expects_checkpoint(folder.path):
             raise NoCheckpointError(
