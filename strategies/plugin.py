@@ -17,7 +17,7 @@ from fedsim.strategies.gossip import Gossip
 
 RULE_METHODS = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
 """The methods that the engine calls on a rule, and their arguments."""
-GOSSIP_METHODS = {"start": ("world",), "turns": ("state", "world", "round", "present")}
+GOSSIP_METHODS = {"start": ("environment",), "select_training_clients": ("state", "environment", "round", "present")}
 FLOWER_STRATEGY_ADVICE = (
     "is a Flower strategy. Select one of Flower's built-in strategies with `{name: stock, flower: FedAdam}`, or run "
     "your own inside its app with `fedsim flower-app PATH --participation ...`"
@@ -80,7 +80,9 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
                     )
                     raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if request.reads_stored_updates and not self.stores_updates:
-                text = "the clients' previous updates; set remembers = True on the class so that clients store them"
+                text = (
+                    "the clients' previous updates; set stores_updates = True on the class so that clients store them"
+                )
                 raise _build_error(plugin_ref, f"ask: {name!r} uses {text}")
         return result
 

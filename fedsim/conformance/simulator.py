@@ -111,7 +111,7 @@ def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
     """Return a conformance check's short name, and the property that the first line of its docstring states.
 
     >>> from fedsim.conformance import check_empty_rounds
-    >>> describe_check(survives_empty_rounds)
+    >>> describe_check(check_empty_rounds)
     ('empty rounds', 'the model stays finite through 20 rounds without participants')
     """
     summary = (inspect.getdoc(check) or "").partition("\n")[0]

@@ -44,7 +44,8 @@ class ClientInstructions:
 
     Examples
     --------
-    >>> ClientInstructions(pull=0.1).is_empty, ClientInstructions().is_empty  # FedProx's proximal term, and no extra data
+    >>> fedprox = ClientInstructions(proximal_mu=0.1)
+    >>> fedprox.is_empty, ClientInstructions().is_empty
     (False, True)
     """
 
@@ -59,8 +60,8 @@ class ClientInstructions:
         object.__setattr__(self, "per_client", numbers)  # Messages hold float64.
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        # Pickling NOTHING by name keeps its identity on hosts, which check it to skip work.
-        return "NOTHING" if self is NO_INSTRUCTIONS else super().__reduce_ex__(protocol)
+        # Pickling NO_INSTRUCTIONS by name keeps its identity on workers, which check it to skip work.
+        return "NO_INSTRUCTIONS" if self is NO_INSTRUCTIONS else super().__reduce_ex__(protocol)
 
     def merge(self, other: ClientInstructions) -> ClientInstructions:
         """Merge two sets of client instructions. Their vectors and per-client numbers must have different names."""
@@ -247,10 +248,11 @@ class ClientHooks:
     Examples
     --------
     >>> class RepeatDirection(ClientHooks):
-    ...     memories = ("previous",)
+    ...     stored_vectors = ("previous",)
     ...
     ...     def before_training(self, lane):
-    ...         return TrainingAdjustments(shift=-0.5 * lane.stored["previous"])  # Push the model along the previous update.
+    ...         # Push the model along the client's previous update.
+    ...         return TrainingAdjustments(shift=-0.5 * lane.stored["previous"])
     ...
     ...     def after_training(self, lane, trained):
     ...         return {"previous": trained.delta}

@@ -259,7 +259,7 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
     ...         return ()
     ...
     ...     def build_instructions(self, state, cohort):
-    ...         return ClientInstructions(pull=0.1)  # Clients add 0.1 * (local - global parameters) to every gradient.
+    ...         return ClientInstructions(proximal_mu=0.1)  # Clients add 0.1 * (local - global) to every gradient.
     ...
     ...     def step(self, state, cohort, sums, update):
     ...         return state, update

@@ -66,7 +66,7 @@ class ScenarioError(FedsimError):
 
     Examples
     --------
-    >>> ScenarioError([Problem("s.yaml", 2, 9, "rounds", "must be at least 1, got 0")]).find_problems[0].key
+    >>> ScenarioError([Problem("s.yaml", 2, 9, "rounds", "must be at least 1, got 0")]).problems[0].key
     'rounds'
     """
 

@@ -46,7 +46,8 @@ def derive_round_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int6
     """Return the random key for one round, or an array (2, C, 1) of keys for C clients in different rounds.
 
     >>> rows = np.arange(2)[:, None]
-    >>> bool(draw_bits(derive_round_keys(1, "a", np.array([3, 4])), rows)[1] == draw_bits(derive_key(1, "a", 4), rows)[1])
+    >>> keys = derive_round_keys(1, "a", np.array([3, 4]))
+    >>> bool(draw_bits(keys, rows)[1] == draw_bits(derive_key(1, "a", 4), rows)[1])
     True
     """
     if not isinstance(rounds, np.ndarray):
@@ -122,8 +123,8 @@ def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArra
     PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
     arithmetic shift into a logical one.
 
-    >>> rows, columns = np.array([0, 7]), np.arange(50)
-    >>> np.array_equal(draw_uniform_rows(derive_key(1, "a"), rows, columns), draw_uniforms(derive_key(1, "a"), rows[:, None], columns))
+    >>> key, rows, columns = derive_key(1, "a"), np.array([0, 7]), np.arange(50)
+    >>> np.array_equal(draw_uniform_rows(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
     True
     """
 

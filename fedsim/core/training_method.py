@@ -2,7 +2,7 @@
 
 `client.work` names a class with one method:
 
-    train(module, batches, start, round, rng, state) -> Work
+    train(module, batches, start, round, rng, state) -> LocalTrainingResult
 
     module   the model: an `nn.Module` with the global parameters, in training mode
     batches  this round's (x, y) batches, the same as built-in SGD would use; `len(batches)` is their number,
@@ -20,8 +20,8 @@ module with the global parameters, and either changes it in place or returns ano
 
     personalize(module, state) -> module or None
 
-Clients can send a few scalars instead of a vector by returning `LocalTrainingResult(scalars=...)`. The class then needs a second
-method, which reconstructs the delta from the decoded scalars. It has no access to the client's data:
+Clients can send a few scalars instead of a vector by returning `LocalTrainingResult(scalars=...)`. The class then
+needs a second method, which reconstructs the delta from the decoded scalars. It has no access to the client's data:
 
     restore(scalars, start, lr, rng) -> delta
 

@@ -36,7 +36,7 @@ class IFCA(ClusterRule):
 
     >>> rule, cohort = IFCA(clusters=2), Cohort(1, np.array([0, 2]))
     >>> _, placement = rule.assign_clients(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
-    >>> placement.of.tolist()
+    >>> placement.client_models.tolist()
     [0, 0, 1]
     """
 

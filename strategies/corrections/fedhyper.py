@@ -65,7 +65,7 @@ class FedHyper(Correction[ClientLrState]):
     >>> state, cohort = rule.start(np.zeros(1, np.float32), population), Cohort(1, np.array([0]))
     >>> state, _ = rule.step(state, cohort, {}, np.array([2.0]))
     >>> state, update = rule.step(state, cohort, {}, np.array([0.5]))
-    >>> rule.build_instructions(state, cohort).rate, update.tolist()
+    >>> rule.build_instructions(state, cohort).lr_factor, update.tolist()
     (2.0, [0.5])
     """
 

@@ -7,17 +7,17 @@ from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, 
 from fedsim.plugins.reference import PluginRef
 
 WRAPPED_METHODS = (
-    "begin",
-    "remember",
+    "before_training",
+    "after_training",
     "start",
-    "order",
+    "build_instructions",
     "ask",
     "step",
     "find_problems",
     "find_problems_in",
-    "memory_means",
-    "regrouped",
-    "known",
+    "get_stored_vector_means",
+    "update_after_reclustering",
+    "get_reference_vectors",
 )
 """The methods that the engine calls on a correction. An error in one is reported with the user's file and line."""
 

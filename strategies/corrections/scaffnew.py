@@ -101,7 +101,7 @@ class Scaffnew(Correction[ScaffnewState]):
         return ScaffnewState(True, population)
 
     def _communicates(self, state: ScaffnewState, round: int) -> bool:
-        # The draw depends only on the seed and the round, because `build_instructions` and `step` must get the same result.
+        # The draw depends only on the seed and the round, so it is the same before and after training.
         return bool(rng.draw_uniforms(rng.derive_key(state.population.seed, "scaffnew", round), 0) < self.probability)
 
     def build_instructions(self, state: ScaffnewState, cohort: Cohort) -> ClientInstructions:

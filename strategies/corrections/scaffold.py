@@ -49,7 +49,8 @@ class Scaffold(Correction[ScaffoldState]):
     >>> lane = HookInputs(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
     >>> Scaffold().before_training(lane).shift.tolist()
     [[-2.0]]
-    >>> Scaffold().after_training(lane, TrainedClients(np.array([[-4.0]]), np.array([2]), np.array([1.0])))["control"].tolist()
+    >>> trained = TrainedClients(np.array([[-4.0]]), np.array([2]), np.array([1.0]))
+    >>> Scaffold().after_training(lane, trained)["control"].tolist()
     [[6.0]]
     """
 

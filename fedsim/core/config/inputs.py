@@ -132,7 +132,7 @@ def get_input_marker(annotation: Any) -> InputPathMarker | None:
     """Return the marker that declares a type to be the path of an input file, or None. `Path` counts as marked.
 
     >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
-    (Reads(or_name=False), None, None)
+    (InputPathMarker(or_name=False), None, None)
     """
     origin = get_origin(annotation)
     if origin is Annotated:

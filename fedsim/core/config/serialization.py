@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any
 
 ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
-"""Marks a key that was added to a config class after its release: `field(default=..., metadata=LATER)`.
+"""Marks a key that was added to a config class after its release: `field(default=..., metadata=ADDED_LATER)`.
 
 At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
 keep their identity. The default must give the behavior that the class had without the key.

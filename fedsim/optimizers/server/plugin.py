@@ -36,7 +36,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.server_optimizers",
-    "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with the methods init "
-    "and apply",
+    "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.UpdateTransform, with the methods "
+    "init and apply",
     build_config_class,
 )
