@@ -39,8 +39,8 @@ class RoundArrivals:
 class VirtualClock:
     """Simulates how long clients take to download, train and upload, and which of them miss the deadline.
 
-    Each speed has one entry per client. The results depend only on the seed and the round. `target_cohort_size` is the number of
-    replies that end a round, if the participation process selects a fixed number of clients.
+    Each speed has one entry per client. The results depend only on the seed and the round. `target_cohort_size` is the
+    number of replies that end a round, if the participation process selects a fixed number of clients.
     """
 
     seed: int
@@ -85,11 +85,12 @@ class VirtualClock:
     def count_needed_replies(self, num_invited: int) -> int:
         """Return how many replies the server waits for before it ends a round with over-selection.
 
-        This is the target cohort size if there is one. Otherwise it is floor(invited / invite), but at least one.
+        This is the target cohort size if there is one, or else floor(invited / over_selection), but at least one.
 
-        >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3).count_needed_replies(13)
+        >>> speeds = [np.ones(20)] * 3
+        >>> VirtualClock(1, *speeds, over_selection=1.3).count_needed_replies(13)
         10
-        >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3, size=10).count_needed_replies(11)  # two are absent
+        >>> VirtualClock(1, *speeds, over_selection=1.3, target_cohort_size=10).count_needed_replies(11)
         10
         """
         if self.target_cohort_size is not None:

@@ -21,8 +21,10 @@ from fedsim.participation.select import ClientSelection
 class Participation(ABC):
     """Base class for the options of a participation process, which decides which clients take part in each round.
 
-    A subclass sets `kind` to its name in a scenario and implements `build_base_process`. The method `process` builds that process and
-    applies `modulate` and `select` to it. For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
+    A subclass sets `kind` to its name in a scenario and implements `build_base_process`. The method `process` builds
+    that process and applies `modulate` and `select` to it.
+
+    For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
     """
 
     kind: str

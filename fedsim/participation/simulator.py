@@ -48,8 +48,8 @@ class ParticipationSimulator:
     model_bytes : the size of the model in each direction.
     up_bytes : the size of a compressed update. An uncompressed first message is counted at this size too.
     find_lost_replies : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
-    count_extra_bytes : round -> the bytes (down, up) that are sent in addition to the model and the update, or None if nothing at
-        all is sent. Compression shrinks the extra upload by the same ratio as the update.
+    count_extra_bytes : round -> the bytes (down, up) that are sent in addition to the model and the update, or None
+        if nothing at all is sent. Compression shrinks the extra upload by the same ratio as the update.
     """
 
     process: ParticipationProcess

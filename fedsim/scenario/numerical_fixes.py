@@ -15,7 +15,7 @@ from fedsim.strategies.fednova import FedNova
 
 @dataclass(frozen=True)
 class NumericalFix:
-    """A bug fix that changed numerical results. It affects runs that began in a folder format older than `since_format`."""
+    """A bug fix that changed numerical results. It affects runs whose folder format predates `since_format`."""
 
     since_format: int
     applies_to: Callable[[Scenario], bool]

@@ -269,8 +269,9 @@ Engine = Annotated[AutoEngine | SerialEngine | MultiprocessEngine | RayEngine | 
 def get_requested_device(engine: Engine) -> Device:
     """Return the device (`cpu`, `cuda` or `auto`) that an engine config requests for training.
 
-    >>> get_requested_device(SerialEngine()), get_requested_device(RayEngine(gpus_per_host=0.5)), get_requested_device(AutoEngine(device="auto"))
-    ('cpu', 'cuda', 'auto')
+    >>> engines = SerialEngine(), RayEngine(gpus_per_host=0.5), AutoEngine(device="auto")
+    >>> [get_requested_device(engine) for engine in engines]
+    ['cpu', 'cuda', 'auto']
     """
     if isinstance(engine, FlowerEngine):
         return "cpu"

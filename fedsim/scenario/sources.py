@@ -47,8 +47,8 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     Examples
     --------
     >>> from fedsim.scenario import from_dict
-    >>> values = get_value_sources(from_dict({"name": "x", "rounds": 1, "data": {"dataset": "quadratic", "centers": [[0.0]]},
-    ...                            "model": {"name": "point", "init": [1.0]}}, ["rounds=2"]))
+    >>> settings = {"name": "x", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
+    >>> values = get_value_sources(from_dict(settings, ["rounds=2"]))
     >>> [(values[key].value, values[key].source) for key in ("name", "rounds", "client.lr")]
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
     """

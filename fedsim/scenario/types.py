@@ -35,7 +35,8 @@ class AllowedValues:
 
     Attributes
     ----------
-    tag_key, config_classes : the tag key, and the config classes by tag. An untagged class has key None and is stored under "".
+    tag_key, config_classes : the key that holds the tag, and the config classes by tag. A single class without a tag
+        has `tag_key=None` and is stored under "".
     item_type, sequence_type : for a list of mappings, the type of the items and the type of the list.
     leaf_type : the type of all other allowed values, or None.
     length_constraints : the constraints on the length of a list of mappings.
@@ -141,7 +142,8 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     """Analyze a type annotation and return the kinds of values that a scenario key of this type accepts.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
-    >>> sorted(get_allowed_values(ServerOptimizer | None).config_classes), get_allowed_values(ServerOptimizer | None).leaf_type
+    >>> allowed = get_allowed_values(ServerOptimizer | None)
+    >>> sorted(allowed.config_classes), allowed.leaf_type
     (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'yogi'], <class 'NoneType'>)
     """
     origin = get_origin(annotation)

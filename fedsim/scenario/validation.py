@@ -154,8 +154,10 @@ def validate_config(
     try:
         with _attribute_errors_to_plugin(cls):
             config = cls(**values)
-            own_check = getattr(cls, "find_problems", None) or getattr(cls, "problems", None)
-            problems = [] if own_check in (None, Strategy.find_problems) else list(config.find_problems())
+            # The method is optional. Plugins written for release 0.2 call it `problems`.
+            method = "find_problems" if hasattr(cls, "find_problems") else "problems"
+            has_check = getattr(cls, method, None) not in (None, Strategy.find_problems)
+            problems = list(getattr(config, method)()) if has_check else []
             problems = [] if problems and is_stored_input() else problems
     except (ScenarioError, PluginError, ValueError) as error:
         problems, valid = [("", str(error))], False

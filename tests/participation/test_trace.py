@@ -144,14 +144,14 @@ def test_all_invalid_rows_are_reported_together(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n0,5,1\n1,-1,3\n")
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
-    assert [problem.line for problem in error.value.find_problems] == [2, 3, 4]
+    assert [problem.line for problem in error.value.problems] == [2, 3, 4]
 
 
 def test_long_error_list_is_truncated(tmp_path: Path) -> None:
     world = write(tmp_path, "9,0,1\n" * 500)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(world)
-    assert len(error.value.find_problems) == 21
+    assert len(error.value.problems) == 21
     assert "... and 480 more" in str(error.value)
 
 

@@ -35,8 +35,8 @@ NON_INPUT_FIELDS = {
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for
     ("Hub", "subset"),
-    ("Inner", "flower"),
-    ("Inner", "options"),
+    ("WrappedFlowerStrategy", "flower"),
+    ("WrappedFlowerStrategy", "options"),
     ("Hub", "features"),
     ("Hub", "labels"),
     ("Hub", "train"),
@@ -52,12 +52,12 @@ NON_INPUT_FIELDS = {
     ("Lora", "targets"),
     ("Lora", "train"),
     ("Text", "client"),  # what separates clients
-    ("Stop", "metric"),
+    ("EarlyStoppingConfig", "metric"),
     *((method.__name__, "private") for method in personal.get_catalog().values()),  # patterns over tensor names
-    ("LocalWork", "optimizer"),  # a built-in name
-    ("Ray", "address"),
-    ("Auto", "address"),
-    ("Stock", "flower"),
+    ("LocalTrainingConfig", "optimizer"),  # a built-in name
+    ("RayEngine", "address"),
+    ("AutoEngine", "address"),
+    ("StockFlowerStrategy", "flower"),
     ("MetricsConfig", "service"),
     ("MetricsConfig", "token_env"),
     ("MetricsConfig", "store"),  # an output path
@@ -65,10 +65,15 @@ NON_INPUT_FIELDS = {
     ("Mlflow", "experiment"),
     ("Mlflow", "tracking"),  # an output path
     ("Wandb", "project"),
-    ("Checkpoint", "path"),  # an output path
+    ("CheckpointConfig", "path"),  # an output path
     *(("Card", name) for name in ("title", "ours", "files", "baseline")),  # prose
-    *(("Source", name) for name in ("paper", "code", "commit")),
-    *(("Goal", "metric"), ("Published", "metric"), ("Published", "of"), ("Published", "where")),
+    *(("PaperSource", name) for name in ("paper", "code", "commit")),
+    *(
+        ("MetricTarget", "metric"),
+        ("PublishedResult", "metric"),
+        ("PublishedResult", "of"),
+        ("PublishedResult", "where"),
+    ),
     *(("Claim", name) for name in ("says", "metric", "of", "above", "below", "within")),
 }
 """The string fields that are not input paths. A new string field must be marked as an input or listed here."""
@@ -96,7 +101,7 @@ def free_text(annotation: Any) -> bool:
     return annotation is str or any(map(free_text, get_args(annotation)))
 
 
-APP = {("LocalWork", "run_config"), ("LocalWork", "train_config")}
+APP = {("LocalTrainingConfig", "run_config"), ("LocalTrainingConfig", "train_config")}
 
 
 def test_every_string_field_is_marked_as_input_or_listed_as_exempt() -> None:
@@ -110,11 +115,11 @@ def test_every_string_field_is_marked_as_input_or_listed_as_exempt() -> None:
         if get_input_marker(key.annotation)
     }
     mappings = {
-        ("Ray", "resources"),
-        ("HostClass", "resources"),
+        ("RayEngine", "resources"),
+        ("HostGroup", "resources"),
         ("Scenario", "sweep"),
         ("Card", "quick"),
-        ("Stock", "options"),
+        ("StockFlowerStrategy", "options"),
     }
     assert free - marked - mappings - APP == NON_INPUT_FIELDS
     assert marked == {(name, field) for name, field, *_ in EXAMPLES}
@@ -236,7 +241,7 @@ EXAMPLES: list[Example] = [
     ("Devices", "file", devices, "in.csv", "devices.file", {"devices": {}}),
     ("Schedule", "file", schedule, "in.npz", "participation.file", {"participation": {"kind": "schedule"}}),
     (
-        "Edges",
+        "EdgeList",
         "path",
         edges,
         "in.txt",
@@ -246,10 +251,10 @@ EXAMPLES: list[Example] = [
     ("Table", "test_path", table, "in.csv", "data.test_path", {"data": {**TABLE, "path": str(TRAINING_TABLE)}}),
     ("Table", "path", table, "in.csv", "data.path", {"data": TABLE}),
     ("Text", "path", text, "in.txt", "data.path", {"data": {"dataset": "text", "clients": 3, "window": 4}}),
-    ("Weights", "file", weights, "in.safetensors", "model.init.file", {"model": {"name": "linear", "init": {}}}),
+    ("WeightsFile", "file", weights, "in.safetensors", "model.init.file", {"model": {"name": "linear", "init": {}}}),
     ("Cifar10", "path", cifar, "in", "data.path", {"data": {"dataset": "cifar10", "clients": 3}}),
     ("Emnist", "path", emnist, "in", "data.path", {"data": {"dataset": "emnist", "split": "letters", "clients": 3}}),
-    ("LocalWork", "app", flower_app, "in", "client.app", {"client": {}}),
+    ("LocalTrainingConfig", "app", flower_app, "in", "client.app", {"client": {}}),
     ("ImageFolder", "path", images, "in", "data.path", {"data": IMAGES}),
     ("ImageFolder", "test_path", images, "in", "data.test_path", {"data": {**IMAGES, "path": str(TRAINING_IMAGES)}}),
     ("BufferedServer", "file", arrivals, "in.npz", "server.file", {"server": {"kind": "buffered"}}),
@@ -389,7 +394,7 @@ def test_unchanged_file_is_not_hashed_again(tmp_path: Path, monkeypatch: pytest.
     result = scenario(NAMED["Trace"], "in.csv", tmp_path)
     monkeypatch.setattr(reading, "SETTLED_NS", 0)
     known = hash_input_files(result)
-    monkeypatch.setattr(reading, "_kept_sha256", None)
+    monkeypatch.setattr(reading, "_hash_path_cached", None)
     assert hash_input_files(result, known) == known
 
 

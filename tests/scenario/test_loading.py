@@ -29,7 +29,7 @@ def write(folder: Path, text: str, name: str = "s.yaml") -> Path:
 
 
 def problems(error: pytest.ExceptionInfo[ScenarioError]) -> list[str]:
-    return [f"{p.key}: {p.message}" for p in error.value.find_problems]
+    return [f"{p.key}: {p.message}" for p in error.value.problems]
 
 
 def test_a_file_and_the_same_mapping_give_equal_scenarios(tmp_path: Path) -> None:
@@ -70,8 +70,8 @@ def test_numpy_numbers_tuples_and_paths_are_accepted() -> None:
 def test_values_that_cannot_be_written_as_yaml_are_rejected() -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict({**DIGITS, "seed": {1, 2}, 3: 4, "client": {"lr": lambda: 1}})
-    assert len(error.value.find_problems) == 3
-    assert {p.file for p in error.value.find_problems} == {"<dict>"}
+    assert len(error.value.problems) == 3
+    assert {p.file for p in error.value.problems} == {"<dict>"}
 
 
 def test_a_dumped_scenario_loads_back_equal_from_another_folder(tmp_path: Path) -> None:

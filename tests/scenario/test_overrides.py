@@ -220,7 +220,7 @@ def test_invalid_sweep_value_is_reported_once_with_location(tmp_path: Path) -> N
     text = FILE + "sweep:\n  client.lr: [0.1, -1]\n  seed: [1, 2, 3]\n"
     with pytest.raises(ScenarioError) as error:
         expand_sweep(write(tmp_path, "s.yaml", text))
-    assert [(p.line, p.column, p.key) for p in error.value.find_problems] == [(6, 20, "client.lr")]
+    assert [(p.line, p.column, p.key) for p in error.value.problems] == [(6, 20, "client.lr")]
 
 
 def test_a_sweep_of_too_many_runs_is_rejected() -> None:

@@ -107,7 +107,7 @@ def test_constructors_accept_normalize(rule: Any) -> None:
 def test_normalize_is_rejected_when_ambiguous_or_unknown(strategy: dict[str, str]) -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | {"strategy": strategy})
-    assert [problem.key for problem in error.value.find_problems] == ["strategy.normalize"]
+    assert [problem.key for problem in error.value.problems] == ["strategy.normalize"]
 
 
 def test_a_plugins_own_normalize_option_is_not_renamed(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ BASE: dict[str, Any] = {
 def collect_errors(**sections: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
         from_dict(BASE | sections)
-    return [f"{problem.key}: {problem.message}" for problem in error.value.find_problems]
+    return [f"{problem.key}: {problem.message}" for problem in error.value.problems]
 
 
 @pytest.mark.parametrize("value", [1e-50, 1e39])

@@ -46,7 +46,7 @@ class Group:
 class GroupsProcess:
     """Combines the participants of several groups of clients, each of which has its own participation process.
 
-    Group k has the client IDs from starts[k] to starts[k + 1] - 1.
+    Group k has the client IDs from group_boundaries[k] to group_boundaries[k + 1] - 1.
     """
 
     groups: tuple[Group, ...]
@@ -116,7 +116,8 @@ class Groups(Participation):
         """Return the first client ID of each group, followed by the total number of clients.
 
         >>> from fedsim.participation.processes.full import Full
-        >>> Groups(groups=(Group(share=0.25, process=Full()), Group(process=Full()))).starts(10)
+        >>> config = Groups(groups=(Group(share=0.25, process=Full()), Group(process=Full())))
+        >>> config.compute_group_boundaries(10)
         (0, 2, 10)
         """
         by_size = any(group.size is not None for group in self.groups)

@@ -97,7 +97,8 @@ class Markov(Participation):
     def compute_transition_probabilities(self, probabilities: Vector) -> tuple[Vector, Vector]:
         """Return each client's probabilities of becoming available and of becoming unavailable in a round.
 
-        >>> p_return, p_leave = Markov(probabilities=0.5, activation=0.5).compute_transition_probabilities(np.array([0.5, 0.25, 1.0]))
+        >>> config = Markov(probabilities=0.5, activation=0.5)
+        >>> p_return, p_leave = config.compute_transition_probabilities(np.array([0.5, 0.25, 1.0]))
         >>> p_return.round(4).tolist(), p_leave.tolist()
         ([0.5, 0.3333, 0.5], [0.5, 1.0, 0.0])
         """

@@ -97,8 +97,8 @@ class SeparationProcess:
         """The long-run fraction of rounds in which each client takes part.
 
         If all clients are available, it is exactly min(size / N, 1 / rounds). Otherwise it is estimated from
-        ESTIMATED_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never took
-        part in that simulation.
+        ESTIMATION_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never
+        took part in that simulation.
         """
         if isinstance(self.inner, FullProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))

@@ -24,8 +24,8 @@ class TraceProcess:
     """Replays recorded time windows of client availability, sampled at the start of each round.
 
     Round r starts at the time t = offset_s + (r - 1) round_s. A client is available if t lies in one of its windows
-    [start, end). Client `clients[k]` has the windows first[k] to first[k + 1] - 1, which are sorted and disjoint. With
-    `cycle`, t wraps around to `begin_s` after `length_s`, which is one number or one for each of `clients`.
+    [start, end). Client `clients[k]` has the windows window_offsets[k] to window_offsets[k + 1] - 1, which are sorted
+    and disjoint. With `cycle`, t wraps around to `begin_s` after `length_s`, which is one number or one per client.
     """
 
     num_clients: int

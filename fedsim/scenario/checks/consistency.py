@@ -35,18 +35,20 @@ def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
         return
-    yield from _run_checks(sections, each=False)
+    yield from _run_checks(sections, per_strategy=False)
     for number, strategy in enumerate(sections.get("compare") or ()):
-        for path, message in _run_checks({**sections, "strategy": strategy}, each=True):
+        for path, message in _run_checks({**sections, "strategy": strategy}, per_strategy=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
     if any(isinstance(config, ClusterRule) for config in (sections.get("strategy"), *(sections.get("compare") or ()))):
-        yield from check_inner_rules(sections, partial(_run_checks, each=False))
+        yield from check_inner_rules(sections, partial(_run_checks, per_strategy=False))
 
 
-def _run_checks(sections: Mapping[str, Any], *, each: bool) -> ProblemIterator:
-    """Run the checks whose triggers match the scenario. With `each`, run only the checks that apply per strategy."""
+def _run_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
+    """Run the checks whose triggers match the scenario. With `per_strategy`, run only the per-strategy checks."""
     for check in list_checks():
-        if (each and not check.for_each_strategy) or any(name not in sections for name in check.required_sections):
+        if (per_strategy and not check.for_each_strategy) or any(
+            name not in sections for name in check.required_sections
+        ):
             continue
         for trigger in check.triggers:
             config: Any = sections.get(trigger.section)
@@ -176,10 +178,8 @@ def check_float32_range(config: Any, path: tuple[str, ...] = ()) -> Iterator[tup
         and isfinite(config)
         and not FLOAT32_MIN_POSITIVE / 2 < abs(config) <= FLOAT32_MAX
     ):
-        yield (
-            path,
-            f"must be within the range of float32 (magnitudes from {FLOAT32_MIN_POSITIVE:.2g} to {FLOAT32_MAX:.2g}), got {config:g}",
-        )
+        limits = f"magnitudes from {FLOAT32_MIN_POSITIVE:.2g} to {FLOAT32_MAX:.2g}"
+        yield path, f"must be within the range of float32 ({limits}), got {config:g}"
     elif is_dataclass(config):
         for field in fields(config):
             value = getattr(config, field.name)

@@ -89,7 +89,7 @@ def check_text_has_tokenizer(data: Any, model: Any) -> ProblemIterator:
         yield ("model", "name"), f"{model.name} {text}"
 
 
-@register_check("model.convolves")
+@register_check("model.is_convolutional")
 def check_image_size(data: Any, model: Any) -> ProblemIterator:
     """Require large enough images for a convolutional model. Datasets from files are checked when they are loaded."""
     smallest, side = model.min_image_side, IMAGE_SIZES.get(data.dataset)
@@ -100,7 +100,7 @@ def check_image_size(data: Any, model: Any) -> ProblemIterator:
         yield ("model", "name"), f"{text}, but {data.dataset} has {side}x{side}"
 
 
-@register_check("model.convolves", "data.normalise", "client.augment")
+@register_check("model.is_convolutional", "data.normalise", "client.augment")
 def check_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "find_image_problems_in"):

@@ -78,7 +78,8 @@ def check_private_factor(model: Any, strategy: Any, client: LocalTrainingConfig)
     lora = find_lora(model)
     if lora is None or lora.method_implementation.private_factor is None:
         return
-    text = f"{lora.method} keeps {lora.method_implementation.private_factor} on the clients and sends the other factor to a server"
+    factor = lora.method_implementation.private_factor
+    text = f"{lora.method} keeps {factor} on the clients and sends the other factor to a server"
     if strategy.name == "gossip":
         yield ("strategy",), f"model.lora.method: {text}, but gossip has no server; use another strategy or method"
     elif client.work.sends_scalars:

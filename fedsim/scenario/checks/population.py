@@ -25,16 +25,18 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> ProblemIterator:
         )
 
 
-@register_check("strategy.find_problems_in", for_each_strategy=True)
+@register_check("strategy.find_problems_in", "strategy.problems_in", for_each_strategy=True)
 def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if data.num_clients is not None:
-        yield from run_config_check("strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder))
+        # Plugins written for release 0.2 call the method `problems_in`.
+        check = getattr(strategy, "find_problems_in", None) or strategy.problems_in
+        yield from run_config_check("strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder), check)
 
 
 @register_check("devices")
 def check_devices_fit_population(
-    data: Any, participation: Participation, devices: Devices | None, folder: str
+    data: Any, participation: Participation, devices: Devices, folder: str
 ) -> ProblemIterator:
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:

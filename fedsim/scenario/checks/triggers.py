@@ -43,8 +43,8 @@ class CheckTrigger:
 class RegisteredCheck:
     """A function that validates a scenario, with the triggers that activate it and the sections that it needs.
 
-    It runs if a trigger matches and all needed sections are valid. With `for_each_strategy`, it also runs for each strategy under
-    `compare:`.
+    It runs if a trigger matches and all needed sections are valid. With `for_each_strategy`, it also runs for each
+    strategy under `compare:`.
     """
 
     function: Callable[..., ProblemIterator]
@@ -57,8 +57,8 @@ def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[
     """Return a decorator that registers a scenario check, which runs if any of the triggers matches.
 
     A trigger has the form `section`, `section.key`, `section.key=value` or `section.method()`. A method is called only
-    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `for_each_strategy`, the check also runs for each
-    strategy under `compare:`.
+    on concrete classes, not on the base classes in `fedsim.core.contracts`. With `for_each_strategy`, the check also
+    runs for each strategy under `compare:`.
     """
 
     def register(check: F) -> F:

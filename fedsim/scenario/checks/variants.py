@@ -44,7 +44,7 @@ MAX_NAME_LENGTH = 200
 class RawVariant:
     """An entry of `compare:` that overrides scenario keys, before validation: its index, name and overrides.
 
-    `is_named_after_strategy` is True if the variant is named after its strategy and gives that strategy's options next to the name.
+    `is_named_after_strategy` is True if the name selects the variant's strategy, whose options then follow the name.
     """
 
     position: int

@@ -128,7 +128,7 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     Parameters
     ----------
     scenario : the scenario to check.
-    single_run : whether the scenario is executed as a single run. If so, `sweep:` gets a warning and `compare:` is skipped.
+    single_run : whether the scenario runs only once. If so, `sweep:` gets a warning and `compare:` is skipped.
 
     Yields
     ------

@@ -25,10 +25,15 @@ def check_inner_rules(
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
+def _is_clustered(strategy: Any) -> bool:
+    # An inline isinstance would narrow the type to the base class, which has no `name`.
+    return isinstance(strategy, ClusterRule)
+
+
 @register_check("engine.kind=flower")
 def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
-    if isinstance(strategy, ClusterRule):
+    if _is_clustered(strategy):
         text = f"{strategy.name} must query the clients before each round, which Flower's engine does not support"
         yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
@@ -36,24 +41,24 @@ def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
 @register_check("client.app")
 def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a Flower app if clients are assigned to clusters by their training loss, which fedsim cannot compute."""
-    if isinstance(strategy, ClusterRule) and strategy.num_initial_models > 1:
+    if _is_clustered(strategy) and strategy.num_initial_models > 1:
         yield (
             ("client", "app"),
             f"a Flower app reads its own examples, but {strategy.name} needs access to each client's data",
         )
 
 
-@register_check("model.per_node")
+@register_check("model.has_per_node_init")
 def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterator:
     """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
-    if strategy.name != "gossip" and not isinstance(strategy, ClusterRule):
+    if strategy.name != "gossip" and not _is_clustered(strategy):
         yield (
             ("model", "init"),
             f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
         )
-    elif isinstance(strategy, ClusterRule) and len(model.initial_points) != strategy.num_initial_models:
-        text = f"one starting point for each of its models ({strategy.num_initial_models}), got {len(model.initial_points)}"
-        yield ("model", "init"), f"{strategy.name} takes {text}"
+    elif _is_clustered(strategy) and len(model.initial_points) != strategy.num_initial_models:
+        text = f"takes one starting point for each of its models ({strategy.num_initial_models})"
+        yield ("model", "init"), f"{strategy.name} {text}, got {len(model.initial_points)}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.initial_points) != data.num_clients:
         yield (
             ("model", "init"),

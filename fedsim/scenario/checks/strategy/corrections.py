@@ -18,7 +18,7 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
 
-@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
+@register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_correction_fits(
     strategy: Any, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
 ) -> ProblemIterator:
@@ -33,7 +33,7 @@ def check_correction_fits(
         yield tuple(key.split(".")), message
 
 
-@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
+@register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_full_participation(
     strategy: Any, participation: Participation, devices: Devices | None, on_client_error: str
 ) -> ProblemIterator:
@@ -55,7 +55,7 @@ def check_full_participation(
         yield ("on_client_error",), f"{text}, but `drop` continues without failed clients; use `fail`"
 
 
-@register_check("strategy.correction", "strategy.corrected_by()", for_each_strategy=True)
+@register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_plain_average(strategy: Any) -> ProblemIterator:
     """Reject server options that deviate from plain averaging, if a client drift correction depends on it."""
     correction = _get_full_participation_correction(strategy)
@@ -66,8 +66,8 @@ def check_plain_average(strategy: Any) -> ProblemIterator:
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
     if not _matches_fedavg(strategy, correction):
-        text = f"cannot be used with {strategy.name}, which does not take a plain average: {correction.full_participation_reason}"
-        yield ("strategy", "correction"), f"{text}; use fedavg"
+        text = f"cannot be used with {strategy.name}, which does not take a plain average"
+        yield ("strategy", "correction"), f"{text}: {correction.full_participation_reason}; use fedavg"
 
 
 def _get_full_participation_correction(strategy: Any) -> Any:
@@ -94,7 +94,7 @@ def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
     return bool(np.allclose(finals[0].params, finals[1].params, rtol=1e-9))
 
 
-@register_check("strategy.informed", for_each_strategy=True)
+@register_check("strategy.needs_fisher", for_each_strategy=True)
 def check_fisher_information(strategy: Any, task: LearningTask | None, client: LocalTrainingConfig) -> ProblemIterator:
     """Require a likelihood loss and access to the clients' data for strategies that use Fisher information."""
     loss = None if task is None else task.loss
