@@ -114,8 +114,10 @@ class Batches:
 
     def select_clients(self, order: Integers) -> Batches:
         """Return the same mini-batches with the clients rearranged by the indices in `order`."""
-        cuts = self.batch_sizes if self.batch_sizes.is_uniform else BatchSizes.from_sizes(self.batch_sizes.sizes[order])
-        return Batches(self.positions[order], cuts, self.round)
+        batch_sizes = (
+            self.batch_sizes if self.batch_sizes.is_uniform else BatchSizes.from_sizes(self.batch_sizes.sizes[order])
+        )
+        return Batches(self.positions[order], batch_sizes, self.round)
 
 
 def count_processed_examples(work: LocalTrainingConfig, counts: Integers) -> Integers:
@@ -186,14 +188,14 @@ def _draw_equal_sized(
 ) -> Batches:
     """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
     count = int(counts[0])
-    indices, cuts, length = _plan_client_batches(work, count)
+    indices, batch_sizes, length = _plan_client_batches(work, count)
     # A batch that holds all examples needs no shuffling.
     if count <= work.examples_per_step:
-        return Batches(np.broadcast_to(indices, (len(clients), *indices.shape)), cuts, _get_first_round(round))
+        return Batches(np.broadcast_to(indices, (len(clients), *indices.shape)), batch_sizes, _get_first_round(round))
     key = rng.derive_round_keys(seed, "batches", round)
     epochs = [rng.draw_permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     sequences = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
-    return Batches(sequences.take(indices, axis=1), cuts, _get_first_round(round))
+    return Batches(sequences.take(indices, axis=1), batch_sizes, _get_first_round(round))
 
 
 @lru_cache(maxsize=64)
@@ -214,7 +216,7 @@ def _count_usable_examples(work: LocalTrainingConfig, counts: Integers) -> Integ
 
 
 def _cut_into_batches(
-    work: LocalTrainingConfig, counts: Integers, taken: Integers
+    work: LocalTrainingConfig, counts: Integers, completed_rounds: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
     """Cut each client's sequence of examples (shuffled, and repeated as needed) into mini-batches.
 
@@ -231,7 +233,7 @@ def _cut_into_batches(
         epoch_length = np.maximum(usable, 1)[:, None]
         # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
         passes, within = np.divmod(
-            full * (taken[:, None] * work.local_steps + np.arange(work.local_steps)), epoch_length
+            full * (completed_rounds[:, None] * work.local_steps + np.arange(work.local_steps)), epoch_length
         )
         first = passes[:, 0]
         # Multiply by `counts`, because the sequence also contains the examples that `drop_last` skips.
@@ -239,7 +241,7 @@ def _cut_into_batches(
         sizes = np.broadcast_to(full, starts.shape)
     else:
         assert work.epochs is not None
-        first = taken * work.epochs
+        first = completed_rounds * work.epochs
         per_epoch = -(-usable // work.examples_per_step)
         steps = np.arange(int(per_epoch.max(initial=0)) * work.epochs)
         epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])

@@ -142,7 +142,7 @@ class BufferedNode(Node):
     def _get_sending_round(self, task: Task) -> int:
         return self._step
 
-    def _train_early_jobs(self, work: BufferedWork, struck: Sequence[Failure]) -> dict[int, Failure]:
+    def _train_early_jobs(self, work: BufferedWork, crashed: Sequence[Failure]) -> dict[int, Failure]:
         """Train asynchronous jobs before their updates are due, and store the updates.
 
         Return failures by job number.
@@ -150,8 +150,12 @@ class BufferedNode(Node):
         failed: dict[int, Failure] = {}
 
         def classify(job: JobAssignment) -> Hashable:
-            order = work.instructions.get(job.version, NO_INSTRUCTIONS)
-            return order.proximal_mu, order.lr_factor, self.trainer.can_mix_rounds_in_lane or (job.version, job.repeat)
+            instructions = work.instructions.get(job.version, NO_INSTRUCTIONS)
+            return (
+                instructions.proximal_mu,
+                instructions.lr_factor,
+                self.trainer.can_mix_rounds_in_lane or (job.version, job.repeat),
+            )
 
         for positions in _group_jobs(work.early_jobs, classify):
             jobs = [work.early_jobs[position] for position in positions]
@@ -163,7 +167,7 @@ class BufferedNode(Node):
                     jobs[first : first + self.trainer.clients_per_call],
                     clients[first : first + self.trainer.clients_per_call],
                 )
-                order = work.instructions.get(lane[0].version, NO_INSTRUCTIONS)
+                instructions = work.instructions.get(lane[0].version, NO_INSTRUCTIONS)
                 delivery = UpdateDelivery(
                     self.trainer,
                     None,
@@ -171,8 +175,8 @@ class BufferedNode(Node):
                     lane_clients,
                     lane[0].version + 1,
                     timeout_s=self.timeout_s,
-                    known_failures=[failure for failure in struck if failure.client in lane_clients],
-                    build_adjustments=partial(_add_draw_rounds, lane, partial(_convert_to_adjustments, order)),
+                    known_failures=[failure for failure in crashed if failure.client in lane_clients],
+                    build_adjustments=partial(_add_draw_rounds, lane, partial(_convert_to_adjustments, instructions)),
                 )
                 failures = delivery.run(
                     partial(self._store_early_updates, delivery.params, lane_clients, slots[first:])
@@ -238,12 +242,12 @@ class BufferedNode(Node):
             if stale is not None:
                 stale[task.all_clients.searchsorted(delivered)] = 0.0
             sums[name] = replace(request, fresh=fresh, stale=stale)
-        struck = tuple(failure for failure in task.crashed if failure.client in clients)
+        crashed = tuple(failure for failure in task.crashed if failure.client in clients)
         return replace(
             task,
             clients=clients,
             sums=sums,
-            crashed=struck,
+            crashed=crashed,
             instructions=task.instructions.select_clients(positions),
             buffered=None,
         )
@@ -289,23 +293,23 @@ def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment
 
 def _build_task_for_version(part: Task, job: JobAssignment, work: BufferedWork) -> Task:
     """Convert a group of asynchronous jobs to an ordinary task that trains from the model version they received."""
-    order = replace(
+    instructions = replace(
         work.instructions.get(job.version, NO_INSTRUCTIONS), per_client=part.instructions.per_client
     ).to_float32()
-    return replace(part, round=job.version + 1, params=work.models[job.version], instructions=order)
+    return replace(part, round=job.version + 1, params=work.models[job.version], instructions=instructions)
 
 
-def _convert_to_adjustments(order: ClientInstructions, clients: Ids) -> TrainingAdjustments:
-    return TrainingAdjustments(proximal_mu=order.proximal_mu, lr_factor=order.lr_factor)
+def _convert_to_adjustments(instructions: ClientInstructions, clients: Ids) -> TrainingAdjustments:
+    return TrainingAdjustments(proximal_mu=instructions.proximal_mu, lr_factor=instructions.lr_factor)
 
 
 def _add_draw_rounds(
-    jobs: Sequence[JobAssignment], given: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
+    jobs: Sequence[JobAssignment], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
     """Return the training adjustments for some clients, with the round numbers that seed their jobs' random draws."""
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
-    return replace(NO_ADJUSTMENTS if given is None else given(clients), draw_rounds=draws)
+    return replace(NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), draw_rounds=draws)
 
 
 def _merge_replies(reply: Reply, part: Reply) -> Reply:

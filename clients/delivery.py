@@ -96,7 +96,7 @@ class UpdateDelivery:
         """
         trained, train_s = self._train_with_retries(self.remaining_clients, lanes), 0.0
         while True:
-            began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `take`.
+            began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `on_lane`.
             lane = next(trained, None)
             train_s += perf_counter() - began
             if lane is None:

@@ -89,8 +89,8 @@ def explain_gpu_error(error: BaseException, activity: str = "") -> FedsimError |
         text = _first_line(cause)
         if isinstance(cause, torch.OutOfMemoryError) or _OUT_OF_MEMORY.search(text):
             return CapacityError(
-                f"out of memory on cuda{activity and ' '}{activity} ({text.partition('. GPU')[0]}); lower client.lane_bytes "
-                "or client.batch_size, use fewer engine.hosts on each GPU, or use a smaller model"
+                f"out of memory on cuda{activity and ' '}{activity} ({text.partition('. GPU')[0]}); lower "
+                "client.lane_bytes or client.batch_size, use fewer engine.hosts on each GPU, or use a smaller model"
             )
         if operation := _NONDETERMINISTIC.search(text):
             return NondeterministicError(

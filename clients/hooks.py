@@ -28,7 +28,7 @@ class _StartedLane:
     """The hook inputs of a group of clients that is training, and the term that each hook added to their gradients."""
 
     clients: Ids
-    before: HookInputs
+    inputs: HookInputs
     shifts: Sequence[Rows | None]
 
 
@@ -67,16 +67,18 @@ class ClientHookRunner:
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
             shift = _cast_to_float32(sum(shifts[1:], shifts[0])) if shifts else None
             start = _cast_to_float32(starts[0]) if starts else None
-            pace = next((part.adaptive_lr for part in parts if part.adaptive_lr is not None), None)
-            if pace is not None and (last := get_gpu_tensor(pace.server_update)) is not None:
-                pace = replace(pace, server_update=cast(Array, last))  # On a GPU, `AdaptiveLrScheduler` needs a tensor.
+            adaptive_lr = next((part.adaptive_lr for part in parts if part.adaptive_lr is not None), None)
+            if adaptive_lr is not None and (last := get_gpu_tensor(adaptive_lr.server_update)) is not None:
+                adaptive_lr = replace(
+                    adaptive_lr, server_update=cast(Array, last)
+                )  # On a GPU, `AdaptiveLrScheduler` needs a tensor.
             relative = any(part.delta_from_start for part in parts)
             return TrainingAdjustments(
                 shift,
                 start,
                 task.instructions.proximal_mu,
                 task.instructions.lr_factor,
-                adaptive_lr=pace,
+                adaptive_lr=adaptive_lr,
                 delta_from_start=relative,
             )
 
@@ -92,7 +94,7 @@ class ClientHookRunner:
         started = self._started_lanes.pop(int(lane.clients[0]), None)
         if started is None or not _are_same_clients(started.clients, lane.clients):  # A client of the lane has failed.
             started = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.hooks))
-        self._last_lane, before, shifts = started, started.before, started.shifts
+        self._last_lane, inputs, shifts = started, started.inputs, started.shifts
         effective_lr = task.instructions.lr_factor * self._trainer.compute_effective_step_size(task.round, lane.steps)
         trained = task.params, lane.deltas, lane.clients, lane.personal_state
         fisher = self._trainer.compute_fisher(*trained) if self._needs_fisher else None
@@ -103,7 +105,7 @@ class ClientHookRunner:
             # update that it has decoded, so the client must do the same.
             deltas = computed if sent.intersection(hook.stored_vectors) else lane.deltas
             returned = hook.after_training(
-                *copy_for_plugin(hook, (before, TrainedClients(deltas, lane.steps, effective_lr, shift, fisher)))
+                *copy_for_plugin(hook, (inputs, TrainedClients(deltas, lane.steps, effective_lr, shift, fisher)))
             )
             vectors |= {name: _cast_to_float32(rows) for name, rows in returned.items()}
         missing = set(self.memory_names) - set(vectors)
@@ -119,10 +121,10 @@ class ClientHookRunner:
         """
         if (
             self._last_lane is not None
-            and name in self._last_lane.before.stored
+            and name in self._last_lane.inputs.stored
             and _are_same_clients(self._last_lane.clients, clients)
         ):
-            return np.arange(len(clients)), self._last_lane.before.stored[name]
+            return np.arange(len(clients)), self._last_lane.inputs.stored[name]
         return self._memories[name].read(clients)
 
     def get_server_copy(self, name: str) -> Rows | None:
@@ -133,18 +135,18 @@ class ClientHookRunner:
         hook = next((hook for hook in self.hooks if name in hook.stored_vectors), None)
         if hook is None or self._last_lane is None:
             return None
-        return _cast_to_float32(hook.get_reference_vectors(copy_for_plugin(hook, self._last_lane.before))[name])
+        return _cast_to_float32(hook.get_reference_vectors(copy_for_plugin(hook, self._last_lane.inputs))[name])
 
     def _build_hook_inputs(self, task: Task, clients: Ids) -> HookInputs:
-        own, seen = {}, np.zeros(len(clients), bool)
+        stored, seen = {}, np.zeros(len(clients), bool)
         for name in self.memory_names:
             positions, rows = self._memories[name].read(clients)
-            own[name], seen[positions] = _scatter_rows(rows, positions, len(clients)), True
+            stored[name], seen[positions] = _scatter_rows(rows, positions, len(clients)), True
         cohort_rows = np.searchsorted(task.clients, clients)
         return HookInputs(
             round=task.round,
             params=task.params[: self._trainer.layout.size],
-            stored=own,
+            stored=stored,
             has_stored=seen,
             shared=task.instructions.shared,
             per_client={name: values[cohort_rows] for name, values in task.instructions.per_client.items()},
@@ -155,12 +157,12 @@ class ClientHookRunner:
         )
 
 
-def _are_same_clients(some: Ids, others: Ids) -> bool:
-    return some is others or np.array_equal(some, others)
+def _are_same_clients(first: Ids, second: Ids) -> bool:
+    return first is second or np.array_equal(first, second)
 
 
 def _scatter_rows(rows: Rows, positions: npt.NDArray[np.int64], count: int) -> Rows:
-    """Return `count` rows on the same device: `rows` at `places`, and zeros elsewhere."""
+    """Return `count` rows on the same device: `rows` at `positions`, and zeros elsewhere."""
     if len(positions) == count:
         return rows
     scattered = np.zeros((count, rows.shape[1]), np.float32, like=rows)

@@ -26,10 +26,10 @@ SlotsByClient = dict[int, int]
 """Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
 
 
-def _sort_clients_and_slots(places: SlotsByClient) -> tuple[Ids, Slots]:
+def _sort_clients_and_slots(slot_of: SlotsByClient) -> tuple[Ids, Slots]:
     """Return the sorted IDs of the clients that have a stored vector, and the row number (slot) of each vector."""
-    clients = sorted(places)
-    return np.array(clients, np.int64), [places[client] for client in clients]
+    clients = sorted(slot_of)
+    return np.array(clients, np.int64), [slot_of[client] for client in clients]
 
 
 class Memory:
@@ -123,9 +123,9 @@ class Memory:
 
     def write(self, clients: Ids, deltas: Rows) -> None:
         """Store a new vector for each of the clients. The write is committed when the next round begins."""
-        places = self._write_to_free_slots(clients, self._format.encode(deltas, clients, self._round))
-        self._free += [self._pending[client] for client in places if client in self._pending]
-        self._pending |= places
+        slot_of = self._write_to_free_slots(clients, self._format.encode(deltas, clients, self._round))
+        self._free += [self._pending[client] for client in slot_of if client in self._pending]
+        self._pending |= slot_of
 
     def overwrite(self, clients: Ids, row: Rows) -> None:
         """Set the stored vector of all given clients to the same value.

@@ -61,7 +61,7 @@ class UplinkSettings:
         """The names of the additional vectors that each client must store for error feedback.
 
         >>> from fedsim.compression.sign import Sign
-        >>> UplinkSettings(Sign(feedback="ef14"), 0).memories, UplinkSettings(Sign(), 0).memories
+        >>> UplinkSettings(Sign(feedback="ef14"), 0).feedback_memory_names, UplinkSettings(Sign(), 0).feedback_memory_names
         (('uplink.delta',), ())
         """
         return (ERROR_MEMORY_PREFIX + DELTA,) if self.codec.feedback == "ef14" else ()
@@ -159,11 +159,9 @@ class UplinkCompressor:
             return rows if self.sent_mask is None else np.where(self.sent_mask, rows, np.float32(0.0))
         rows = np.asarray(rows)  # This downloads them from a GPU.
         decoded, sent = np.zeros_like(rows), slice(None) if self.sent_mask is None else self.sent_mask
-        for place, client in enumerate(clients.tolist()):
+        for row, client in enumerate(clients.tolist()):
             generator = rng.create_generator(seed, f"uplink {name}", self.round, client)
-            decoded[place, sent] = codec.compress(
-                rows[place, sent].copy(), generator
-            )  # A codec may modify its argument.
+            decoded[row, sent] = codec.compress(rows[row, sent].copy(), generator)  # A codec may modify its argument.
         if contract and codec.unbiased:
             decoded /= np.float32(1.0 + (codec.get_variance_bound(size) or 0.0))
         return decoded

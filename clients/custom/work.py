@@ -212,7 +212,7 @@ class _LoadedWork:
         try:
             with (
                 gpu.hiding_gpus_on_cpu(self._model.device),
-                restoring_global_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
+                restoring_global_generators(),  # This also keeps a lazy dataset's thread from using them.
                 seeded_generators(self._seed, RANDOM_KEY_TAG, round, client),
                 rejecting_unseeded_generators(),
                 forbid_shared_state_changes(self._user_object, self._location),

@@ -145,10 +145,13 @@ class GossipNode:
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
         """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
         indices = self._find_indices(clients)
-        starts, kept = self.models[indices], None if self.optimizer_state is None else self.optimizer_state[indices]
+        starts, optimizer_state = (
+            self.models[indices],
+            None if self.optimizer_state is None else self.optimizer_state[indices],
+        )
         measured = self.moments.variances[indices]
         self._undo_record = _UndoRecord(
-            round, indices, starts, 0.0 if kept is None else kept, self.completed_rounds, measured
+            round, indices, starts, 0.0 if optimizer_state is None else optimizer_state, self.completed_rounds, measured
         )
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
@@ -161,34 +164,34 @@ class GossipNode:
                 if self.optimizer_state is None:
                     self.optimizer_state = np.zeros((len(self.models), lane.optimizer_state.shape[1]), np.float32)
                 self.optimizer_state[rows] = lane.optimizer_state
-            taken[rows] += 1
+            completed_rounds[rows] += 1
             delivered.append(lane.clients)
 
-        taken = self.completed_rounds.copy()  # Update a copy, so that a retried lane draws the same batches.
+        completed_rounds = self.completed_rounds.copy()  # Update a copy, so that a retried lane draws the same batches.
         outcome = UpdateDelivery(
             self.trainer,
             self.faults,
             starts,
             clients,
             round,
-            kept,
+            optimizer_state,
             timeout_s=self.timeout_s,
             build_adjustments=self._build_adjustments if self.trainer.carries_batches else None,
         ).run(store_lane)
-        self.completed_rounds = taken
+        self.completed_rounds = completed_rounds
         succeeded = np.concatenate(delivered)
         rows = self._find_indices(succeeded)
         report: dict[str, Any] = {
             "statistics": outcome.statistics,
             "failures": [[f.client, f.kind, f.text] for f in outcome.failures],
         }
-        before = self.moments.variances[rows]
+        variances_before = self.moments.variances[rows]
         trained_models = self.models if len(rows) == len(self.models) else self.models[rows]
         fresh = self._compute_moments(trained_models)
         self.moments.means[rows], self.moments.variances[rows] = fresh.means, fresh.variances
         self._stale[rows] = False
         if self.settings.reports_variance:
-            report["variance_before"] = before.sum(axis=0).tolist()
+            report["variance_before"] = variances_before.sum(axis=0).tolist()
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
         return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
 
@@ -321,13 +324,13 @@ class GossipNode:
 
     def commit_or_roll_back(self, round: int) -> None:
         """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""
-        before, self._undo_record = self._undo_record, None
-        if before is None or before.round <= round:
+        undo, self._undo_record = self._undo_record, None
+        if undo is None or undo.round <= round:
             return
-        self.models[before.indices], self.completed_rounds = before.models, before.completed_rounds
-        self.moments.variances[before.indices], self._stale[before.indices] = before.variances, True
+        self.models[undo.indices], self.completed_rounds = undo.models, undo.completed_rounds
+        self.moments.variances[undo.indices], self._stale[undo.indices] = undo.variances, True
         if self.optimizer_state is not None:
-            self.optimizer_state[before.indices] = before.optimizer_state
+            self.optimizer_state[undo.indices] = undo.optimizer_state
 
     def export_models(self, round: int) -> tuple[Ids, Models]:
         """Return the IDs of this node's gossip clients and their models after `round`, one row per client."""

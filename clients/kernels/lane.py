@@ -159,7 +159,7 @@ class LaneKernel:
     def _load_parameters(
         self,
         params: Parameters | Tensor,
-        kept: npt.NDArray[np.float32] | None,
+        optimizer_state: npt.NDArray[np.float32] | None,
         count: int,
         order: Ids | None,
         shift: tuple[Tensor, ...],
@@ -167,9 +167,9 @@ class LaneKernel:
         """Copy the clients' starting parameters and optimizer states into reusable buffers, sorted by `order`."""
         flat = self._sort_rows(params[None] if params.ndim == 1 else params, order)
         vectors, earlier_steps = None, None
-        if kept is not None and self._num_slots:
-            before, steps = split_optimizer_state(kept, self.layout.size, self._num_slots)
-            vectors = self._sort_rows(before, order)
+        if optimizer_state is not None and self._num_slots:
+            stored_vectors, steps = split_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
+            vectors = self._sort_rows(stored_vectors, order)
             if steps is not None:
                 earlier_steps = self._sort_rows_unaligned(steps, order)
         starts, weights, slots = [], [], []

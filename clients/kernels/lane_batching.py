@@ -70,19 +70,21 @@ class Lane:
         """The strategy's changes to the local training of these clients, such as a drift correction."""
         return NO_ADJUSTMENTS if self.build_adjustments is None else self.build_adjustments(self.clients)
 
-    def train_separately(self, given: TrainingAdjustments) -> LaneResult:
+    def train_separately(self, adjustments: TrainingAdjustments) -> LaneResult:
         """Train this group of clients on its own, without joining it with other groups, and return the updates."""
-        if given.start is None:
-            return self.kernel.train(self.params, self.clients, self.round, adjustments=given)
-        return self.rebase_updates(self.kernel.train(given.start, self.clients, self.round, adjustments=given), given)
+        if adjustments.start is None:
+            return self.kernel.train(self.params, self.clients, self.round, adjustments=adjustments)
+        return self.rebase_updates(
+            self.kernel.train(adjustments.start, self.clients, self.round, adjustments=adjustments), adjustments
+        )
 
-    def rebase_updates(self, result: LaneResult, given: TrainingAdjustments) -> LaneResult:
+    def rebase_updates(self, result: LaneResult, adjustments: TrainingAdjustments) -> LaneResult:
         """Make the updates of clients that started from their own models relative to the global model, in place.
 
         Nothing changes if the strategy asks for updates that are relative to each client's starting point.
         """
-        if given.start is not None and not given.delta_from_start:
-            result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
+        if adjustments.start is not None and not adjustments.delta_from_start:
+            result.deltas.__iadd__(adjustments.start - self.params)  # `+=` would also assign to a frozen field.
         return result
 
     @property
@@ -288,7 +290,7 @@ class _SampledLane(NamedTuple):
     batches: Batches
     rows: Integers
     widths: tuple[int, ...]
-    given: TrainingAdjustments
+    adjustments: TrainingAdjustments
 
 
 def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[LaneResult | Exception]:
@@ -336,10 +338,11 @@ def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledL
     kinds: dict[Hashable, dict[Hashable, list[_SampledLane]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
     for (kernel, round, _), (first, *others) in groupby(
-        drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.given))
+        drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.adjustments))
     ):
         kind = kinds.setdefault(
-            (kernel.layout, kernel.step_settings.for_round(round, first.given), first.given.shift is None), {}
+            (kernel.layout, kernel.step_settings.for_round(round, first.adjustments), first.adjustments.shift is None),
+            {},
         )
         for sampled in (first, *others):
             kind.setdefault((sampled.lane.capacity, sampled.widths), []).append(sampled)
@@ -407,14 +410,17 @@ def _train_as_one_batch(
     stepper = (
         _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
     )
-    given = part[0].given
-    if given.shift is not None:
-        given = replace(
-            given, shift=np.concatenate([sampled.given.shift for sampled in part if sampled.given.shift is not None])
+    adjustments = part[0].adjustments
+    if adjustments.shift is not None:
+        adjustments = replace(
+            adjustments,
+            shift=np.concatenate(
+                [sampled.adjustments.shift for sampled in part if sampled.adjustments.shift is not None]
+            ),
         )
     row_ids, round = np.arange(len(lanes)), part[0].lane.round
     trained = lead.train_on_batches(
-        joined, joined.batches, params, row_ids, round, adjustments=given, stepper=stepper, out=pool
+        joined, joined.batches, params, row_ids, round, adjustments=adjustments, stepper=stepper, out=pool
     )
     if order is not None:  # The rows were written in sorted order, most steps first.
         np.copyto(pool, trained.deltas)

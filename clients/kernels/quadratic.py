@@ -54,10 +54,10 @@ class QuadraticKernel:
         local = start.copy()
         slots, earlier_steps = np.zeros((len(clients), update.optimizer.num_state_vectors, local.shape[1])), None
         if optimizer_state is not None and update.optimizer.num_state_vectors:
-            before, earlier_steps = split_optimizer_state(
+            stored_vectors, earlier_steps = split_optimizer_state(
                 optimizer_state, local.shape[1], update.optimizer.num_state_vectors
             )
-            slots[:] = before
+            slots[:] = stored_vectors
         pacing = (
             None
             if adjustments.adaptive_lr is None

@@ -154,12 +154,14 @@ class SequentialKernel:
             buffers=None if buffers is None else buffers.cpu().numpy(),
         )
 
-    def _load_optimizer_state(self, slots: Tensor, kept: npt.NDArray[np.float32] | None) -> Tensor | None:
+    def _load_optimizer_state(self, slots: Tensor, optimizer_state: npt.NDArray[np.float32] | None) -> Tensor | None:
         """Fill `slots` with the stored optimizer states or with zeros, and return the stored step counts, if any."""
-        if kept is None or not self._optimizer.num_state_vectors:
+        if optimizer_state is None or not self._optimizer.num_state_vectors:
             slots.zero_()
             return None
-        vectors, earlier_steps = split_optimizer_state(kept, self._layout.size, self._optimizer.num_state_vectors)
+        vectors, earlier_steps = split_optimizer_state(
+            optimizer_state, self._layout.size, self._optimizer.num_state_vectors
+        )
         slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
         return None if earlier_steps is None else as_readonly_tensor(earlier_steps, self._device)
 

@@ -64,28 +64,34 @@ class StepSettings:
         alike = not (optimizer.uses_step_count or work.has_per_step_lr)
         return cls(work, optimizer, 1, 1, work.get_lr(1), heavy_ball, plain, alike, work.has_constant_lr)
 
-    def for_round(self, round: int, given: TrainingAdjustments = NO_ADJUSTMENTS) -> StepSettings:
+    def for_round(self, round: int, adjustments: TrainingAdjustments = NO_ADJUSTMENTS) -> StepSettings:
         """Return the optimizer settings for a round's first step, with the strategy's proximal term and rate factor."""
-        private = given.private if given.proximal_mu or self.work.proximal_mu else frozenset()
-        special = given.adaptive_lr is not None or bool(given.frozen or private)
+        private = adjustments.private if adjustments.proximal_mu or self.work.proximal_mu else frozenset()
+        special = adjustments.adaptive_lr is not None or bool(adjustments.frozen or private)
         if (
             self.is_same_each_round
-            and given.proximal_mu == 0.0
-            and given.lr_factor == 1.0
+            and adjustments.proximal_mu == 0.0
+            and adjustments.lr_factor == 1.0
             and not special
-            and not given.decay
+            and not adjustments.decay
         ):
             return self
-        rate = self.work.get_lr(round) * given.lr_factor
-        settings = replace(self, round=round, step_number=1, rate=rate, rate_factor=given.lr_factor, decay=given.decay)
+        rate = self.work.get_lr(round) * adjustments.lr_factor
+        settings = replace(
+            self, round=round, step_number=1, rate=rate, rate_factor=adjustments.lr_factor, decay=adjustments.decay
+        )
         if special:
-            # The fast paths bypass `StackedParameters.apply_gradients`, which adapts the learning rate and freezes tensors.
-            settings = replace(settings, is_plain_sgd=False, is_heavy_ball=False, frozen=given.frozen, private=private)
-        if not given.proximal_mu:
+            # The fast paths bypass `apply_gradients`, which adapts the learning rate and freezes tensors.
+            settings = replace(
+                settings, is_plain_sgd=False, is_heavy_ball=False, frozen=adjustments.frozen, private=private
+            )
+        if not adjustments.proximal_mu:
             return settings
         # The strategy's proximal coefficient adds to the scenario's.
         return replace(
-            settings, is_plain_sgd=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.proximal_mu)
+            settings,
+            is_plain_sgd=False,
+            work=replace(self.work, proximal_mu=self.work.proximal_mu + adjustments.proximal_mu),
         )
 
     def for_step(self, number: int) -> StepSettings:

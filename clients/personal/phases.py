@@ -51,20 +51,20 @@ class TrainingPhase:
     shift: Rows | None = None
     decay: float = 0.0
 
-    def merge_adjustments(self, given: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
+    def merge_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
         """Combine this phase's settings with the strategy's training adjustments, for the clients in `rows`."""
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
             return TrainingAdjustments(
                 shift,
-                completed_rounds=given.completed_rounds,
-                draw_rounds=given.draw_rounds,
+                completed_rounds=adjustments.completed_rounds,
+                draw_rounds=adjustments.draw_rounds,
                 frozen=self.frozen,
                 decay=self.decay,
             )
         if (hook := self.on_step) is not None:
-            given = replace(given, on_step=lambda step: hook(replace(step, rows=step.rows + rows.start)))
-        return replace(given, frozen=given.frozen | self.frozen) if self.frozen else given
+            adjustments = replace(adjustments, on_step=lambda step: hook(replace(step, rows=step.rows + rows.start)))
+        return replace(adjustments, frozen=adjustments.frozen | self.frozen) if self.frozen else adjustments
 
 
 class PhaseTrainers:
@@ -78,13 +78,13 @@ class PhaseTrainers:
         self,
         clients: Ids,
         round: int,
-        given: TrainingAdjustments,
-        foreign: CustomWorkInputs | None,
+        adjustments: TrainingAdjustments,
+        custom_inputs: CustomWorkInputs | None,
         phase: TrainingPhase,
     ) -> LaneResult:
         """Run one personalization phase for a group of clients. The result is valid until the next call."""
-        given = phase.merge_adjustments(given, slice(0, len(clients)))
-        return self._get_trainer(phase).train(phase.start, clients, round, None, given, foreign)
+        adjustments = phase.merge_adjustments(adjustments, slice(0, len(clients)))
+        return self._get_trainer(phase).train(phase.start, clients, round, None, adjustments, custom_inputs)
 
     def train_together(
         self,
@@ -95,9 +95,9 @@ class PhaseTrainers:
     ) -> LaneResult:
         """Run one personalization phase for several groups of clients in one batch, with unchanged results."""
         kernel, parts = self._get_trainer(phase).kernel, []
-        for lane, given, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
+        for lane, adjustments, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
-            combined = phase.merge_adjustments(given, rows)
+            combined = phase.merge_adjustments(adjustments, rows)
             parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _constant(combined)))
         results = []
         for result in train_joined_lanes(parts, batcher):
@@ -128,5 +128,5 @@ def list_lane_slices(lanes: Sequence[Lane]) -> list[slice]:
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 
 
-def _constant(given: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
-    return lambda _: given
+def _constant(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
+    return lambda _: adjustments

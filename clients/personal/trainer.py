@@ -211,8 +211,8 @@ class PersonalTrainer(Trainer, CompositeKernel):
             [trainer._read_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
         )
         lane_starts = [
-            lane.params if given.start is None else given.start
-            for lane, given in zip(lanes, lane_adjustments, strict=True)
+            lane.params if adjustments.start is None else adjustments.start
+            for lane, adjustments in zip(lanes, lane_adjustments, strict=True)
         ]
         starts = lane_starts[0]
         if any(start is not starts for start in lane_starts):
@@ -275,7 +275,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
             return model
         return self._assemble_models(shared, private)
 
-    def _extend_to_full_model(self, given: TrainingAdjustments) -> TrainingAdjustments:
+    def _extend_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
         """Extend a strategy's training adjustments from the shared parameters to the full model, with zero padding."""
 
         def pad(rows: Rows) -> Rows:
@@ -283,20 +283,20 @@ class PersonalTrainer(Trainer, CompositeKernel):
             self.segments.insert(whole, "shared", rows)
             return whole
 
-        if given is NO_ADJUSTMENTS:
+        if adjustments is NO_ADJUSTMENTS:
             return self._default_adjustments  # Lanes that share this object are joined without a comparison.
-        given = replace(given, start=None, private=self._default_adjustments.private)
+        adjustments = replace(adjustments, start=None, private=self._default_adjustments.private)
         if self.segments.is_fully_shared:
-            return given
-        if given.adaptive_lr is not None and given.adaptive_lr.server_update is not None:
+            return adjustments
+        if adjustments.adaptive_lr is not None and adjustments.adaptive_lr.server_update is not None:
             stored = cast(
-                "Rows | torch.Tensor", given.adaptive_lr.server_update
+                "Rows | torch.Tensor", adjustments.adaptive_lr.server_update
             )  # On a GPU, `AdaptiveLrScheduler` needs a tensor.
             last = (
                 cast(Rows, get_gpu_tensor(pad(as_array(stored)))) if isinstance(stored, torch.Tensor) else pad(stored)
             )
-            given = replace(given, adaptive_lr=replace(given.adaptive_lr, server_update=last))
-        return given if given.shift is None else replace(given, shift=pad(given.shift))
+            adjustments = replace(adjustments, adaptive_lr=replace(adjustments.adaptive_lr, server_update=last))
+        return adjustments if adjustments.shift is None else replace(adjustments, shift=pad(adjustments.shift))
 
     def _export(self, rows: Rows) -> Rows:
         """Prepare an array for the personalization method. A custom method gets a NumPy copy, which it may modify."""

@@ -19,19 +19,19 @@ GUARDED_METHODS = (
     "find_problems",
     "find_length_problem",
 )
-"""The methods besides `code` that a run calls. An error in one is reported with the user's file and line."""
+"""The methods of a custom codec, besides `compress`, whose errors are reported with the user's file and line."""
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's codec class and return its config class for `uplink:`."""
-    cls = check_subclass(extension_point, plugin_ref, Codec, "a codec has code and nbytes")
-    code = wrap_user_method(cls.compress, str(plugin_ref.text))
+    cls = check_subclass(extension_point, plugin_ref, Codec, "a codec must define compress and count_bytes")
+    compress = wrap_user_method(cls.compress, str(plugin_ref.text))
 
     @wraps(cls.compress)
-    def checked_compress(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
-        decoded: Row = code(self, vector, chance)
+    def checked_compress(self: Codec, vector: Row, generator: np.random.Generator) -> Row:
+        decoded: Row = compress(self, vector, generator)
         if np.shape(decoded) != np.shape(vector):
-            text = f"`code` returned shape {np.shape(decoded)}, expected {np.shape(vector)}"
+            text = f"`compress` returned shape {np.shape(decoded)}, expected {np.shape(vector)}"
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
         return decoded
 
@@ -47,6 +47,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.codecs",
-    "a codec: a frozen dataclass derived from fedsim.compression.Codec, with the methods code and nbytes",
+    "a codec: a frozen dataclass derived from fedsim.compression.Codec, with the methods compress and count_bytes",
     build_config_class,
 )

@@ -61,7 +61,7 @@ def compare(model, kernel, work=WORK, data=None, loss=None, **inputs):
 def compare_evaluation(model, trainer, data):
     x, y = data.x[:13], data.y[:13]
     data = replace(data, test=Examples(x, y))
-    tuned, plain = (Evaluator(model, data, kernel=kernel) for kernel in (trainer.plan.kernel, "sequential"))
+    tuned, plain = (Evaluator(model, data, kernel=kernel) for kernel in (trainer.kernel_choice.kernel, "sequential"))
     assert tuned.evaluate(trainer.create_initial_model()) == pytest.approx(
         plain.evaluate(trainer.create_initial_model()), rel=1e-5
     )
@@ -79,7 +79,9 @@ def compare_evaluation(model, trainer, data):
 def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, monkeypatch):
     data = ragged(shape, COUNTS)
     trainer = compare(model, "convolution", data=data)
-    assert {name for layer in trainer.plan.chain.layers if "Convolution" in (name := type(layer).__name__)} == forms
+    assert {
+        name for layer in trainer.kernel_choice.chain.layers if (name := type(layer).__name__).endswith("Convolution")
+    } == forms
     monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 4)
     compare_evaluation(model, trainer, data)
 
@@ -110,14 +112,14 @@ def test_corrections_and_frozen_tensors_apply(field, work):
     start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).create_initial_model()
     rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
     value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
-    compare(LeNet(), "convolution", work, given=lambda _: TrainingAdjustments(**{field: value}))
+    compare(LeNet(), "convolution", work, build_adjustments=lambda _: TrainingAdjustments(**{field: value}))
 
 
 def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
     data = with_targets(ragged(SHAPE, COUNTS), np.linspace(0, 1, COUNTS.sum(), dtype=np.float32))
     compare(LeNet(), "convolution", data=data, loss=Mse())
     for kernel in (sequential, convolution):
-        monkeypatch.setattr(kernel, "AT_ONCE", 3)
+        monkeypatch.setattr(kernel, "MAX_EXAMPLES_PER_PASS", 3)
     compare(LeNet(), "convolution", data=data, loss=Mse())
     compare(LeNet(), "convolution", replace(WORK, lane_bytes=1))
 
@@ -163,7 +165,7 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
 def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
     model = load_model(name, **options)
     trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))
-    assert trainer.plan.tuning == (tuning and convolution.ConvolutionSpeedups(*tuning))
+    assert trainer.kernel_choice.tuning == (tuning and convolution.ConvolutionSpeedups(*tuning))
     compare_evaluation(model, trainer, ragged(SHAPE, COUNTS))
 
 
@@ -212,7 +214,7 @@ def test_functional_calls_that_crash_pytorch_avoid_channels_last(stride):
 def test_resnet_agrees_with_the_sequential_kernel():
     data = ragged((3, 16, 16), COUNTS)
     trainer = compare(ResNet18(), "tuned_sequential", replace(WORK, local_steps=1), data)
-    assert trainer.plan.tuning == convolution.ConvolutionSpeedups(channels_last=False, winograd=True)
+    assert trainer.kernel_choice.tuning == convolution.ConvolutionSpeedups(channels_last=False, winograd=True)
     compare_evaluation(ResNet18(), trainer, data)
 
 

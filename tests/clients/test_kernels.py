@@ -87,7 +87,7 @@ def test_a_large_batch_gives_the_same_result_in_parts(lane: int, monkeypatch: py
     data, work = ragged(shape), LocalTrainingConfig(local_steps=2, batch_size=7, lane=lane)
     whole = train(model, work, data, EVERYONE)
     for kernel in (sequential, vmap):
-        monkeypatch.setattr(kernel, "AT_ONCE", 2)
+        monkeypatch.setattr(kernel, "MAX_EXAMPLES_PER_PASS", 2)
     assert_close(train(model, work, data, EVERYONE), whole)
 
 
@@ -222,7 +222,9 @@ def test_stored_momentum_carries_over_to_the_next_round(name: str) -> None:
     work = LocalTrainingConfig(batch_size=4, lr=0.1, momentum=0.5, lane=lane, local_steps=1)
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
+    second = collect(
+        trainer, clients, params=trainer.create_initial_model() + first.deltas, optimizer_state=first.optimizer_state
+    )
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
 

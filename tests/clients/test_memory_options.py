@@ -55,7 +55,7 @@ def trainer_of(model, data=None, **client) -> Trainer:
 
 def train(trainer):
     results = [
-        lane.at(np.arange(len(lane.clients)))
+        lane.select_clients(np.arange(len(lane.clients)))
         for lane in trainer.train_lanes(trainer.create_initial_model(), CLIENTS, 1)
     ]
     assert len(results) == 1

@@ -38,8 +38,8 @@ def test_numerics_use_one_thread_and_one_mkl_branch() -> None:
     ],
 )
 def test_using_mkl_before_importing_fedsim_gives_a_warning(lines: str, is_reproducible: bool) -> None:
-    report = "print(pin_numerics()['mkl_cbwr'], pin_numerics()['mkl_cbwr'])"
-    code = f"{lines}\nfrom fedsim.clients.numerics import pin_numerics\n{report}"
+    report = "print(set_reproducible_numerics()['mkl_cbwr'], set_reproducible_numerics()['mkl_cbwr'])"
+    code = f"{lines}\nfrom fedsim.clients.numerics import set_reproducible_numerics\n{report}"
     environment = {name: value for name, value in os.environ.items() if name != "MKL_CBWR"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, check=True, capture_output=True, text=True)
     assert (ran.stdout != "off off\n") == is_reproducible

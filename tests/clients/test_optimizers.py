@@ -126,7 +126,9 @@ def test_stored_optimizer_state_carries_over_to_the_next_round(name: str, kernel
     work = LocalTrainingConfig(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
+    second = collect(
+        trainer, clients, params=trainer.create_initial_model() + first.deltas, optimizer_state=first.optimizer_state
+    )
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
     np.testing.assert_allclose(second.optimizer_state, at_once.optimizer_state, rtol=1e-4, atol=1e-6)
@@ -143,13 +145,15 @@ def test_clients_with_different_step_counts_train_together(kernel: str) -> None:
     first = collect(trainer, EVERYONE)
     assert first.optimizer_state is not None
     assert first.optimizer_state[:, -1].tolist() == [2, 3, 1, 3, 0, 5, 2]
-    both = collect(trainer, EVERYONE, params=trainer.create_initial_model() + first.deltas, kept=first.optimizer_state)
+    both = collect(
+        trainer, EVERYONE, params=trainer.create_initial_model() + first.deltas, optimizer_state=first.optimizer_state
+    )
     for client in (1, 4, 5):
         alone = collect(
             trainer,
             np.array([client]),
             params=(trainer.create_initial_model() + first.deltas)[client : client + 1],
-            kept=first.optimizer_state[client : client + 1],
+            optimizer_state=first.optimizer_state[client : client + 1],
         )
         assert close(both.deltas[[client]], alone.deltas)
 

@@ -53,7 +53,7 @@ def shifted(
 @pytest.mark.parametrize("work", WORKS)
 def test_a_zero_correction_changes_no_result(kernel: str, work: str) -> None:
     one = trainer(kernel, **WORKS[work])
-    plain, zero = collect(one, EVERYONE), collect(one, EVERYONE, given=shifted(one, 0.0))
+    plain, zero = collect(one, EVERYONE), collect(one, EVERYONE, build_adjustments=shifted(one, 0.0))
     assert zero.deltas.tobytes() == plain.deltas.tobytes()
 
 
@@ -61,7 +61,7 @@ def test_a_zero_correction_changes_no_result(kernel: str, work: str) -> None:
 @pytest.mark.parametrize("work", WORKS)
 def test_batched_and_sequential_kernels_apply_the_same_correction(kernel: str, work: str) -> None:
     lane, loop = trainer(kernel, **WORKS[work]), trainer(kernel, lane=1, **WORKS[work])
-    got, wanted = (collect(one, EVERYONE, given=shifted(one)).deltas for one in (lane, loop))
+    got, wanted = (collect(one, EVERYONE, build_adjustments=shifted(one)).deltas for one in (lane, loop))
     norms = np.linalg.norm(wanted, axis=1)
     assert (np.linalg.norm(got - wanted, axis=1) <= 1e-5 * norms).all()
     assert (norms[COUNTS > 0] > np.linalg.norm(collect(loop, EVERYONE).deltas, axis=1)[COUNTS > 0]).any()
@@ -70,14 +70,14 @@ def test_batched_and_sequential_kernels_apply_the_same_correction(kernel: str, w
 @each_kernel
 def test_the_strategys_proximal_term_equals_fedprox_exactly(kernel: str) -> None:
     pulled, proximal = trainer(kernel), trainer(kernel, proximal_mu=0.3)
-    one = collect(pulled, EVERYONE, given=lambda clients: TrainingAdjustments(proximal_mu=0.3))
+    one = collect(pulled, EVERYONE, build_adjustments=lambda clients: TrainingAdjustments(proximal_mu=0.3))
     assert one.deltas.tobytes() == collect(proximal, EVERYONE).deltas.tobytes()
 
 
 @each_kernel
 def test_a_learning_rate_factor_equals_a_scaled_learning_rate(kernel: str) -> None:
     half, slow = trainer(kernel, lr=0.5), trainer(kernel, lr=0.25)
-    one = collect(half, EVERYONE, given=lambda clients: TrainingAdjustments(lr_factor=0.5))
+    one = collect(half, EVERYONE, build_adjustments=lambda clients: TrainingAdjustments(lr_factor=0.5))
     assert one.deltas.tobytes() == collect(slow, EVERYONE).deltas.tobytes()
 
 
@@ -87,7 +87,9 @@ def test_an_update_from_another_start_is_relative_to_the_global_model(kernel: st
     model = one.create_initial_model()
     elsewhere = model + np.random.default_rng(6).standard_normal((len(COUNTS), len(model))).astype(np.float32)
     from_there = collect(one, EVERYONE, params=elsewhere).deltas
-    moved = collect(one, EVERYONE, given=lambda clients: TrainingAdjustments(start=elsewhere[clients])).deltas
+    moved = collect(
+        one, EVERYONE, build_adjustments=lambda clients: TrainingAdjustments(start=elsewhere[clients])
+    ).deltas
     np.testing.assert_allclose(moved, from_there + elsewhere - model, atol=1e-6)
 
 

@@ -151,7 +151,7 @@ def test_an_error_is_raised_only_for_the_affected_lanes(monkeypatch: pytest.Monk
     def broken(clients: Any, positions: Any) -> Any:
         raise OSError("the disk is gone")
 
-    monkeypatch.setattr(bad.source, "rows", broken)
+    monkeypatch.setattr(bad.source, "gather_examples", broken)
     results: LaneResults = LaneBatcher().train(lanes)
     for number in range(4):
         with pytest.raises(OSError, match="the disk is gone"):
@@ -175,11 +175,11 @@ def assert_independent_of_grouping(
     kernel: Any, params: npt.NDArray[np.float32], clients: npt.NDArray[np.int64]
 ) -> None:
     """Assert that clients get bitwise the same results in small groups as when all of them train together."""
-    together = kernel.train(params, clients, 2).at(np.arange(len(clients)))
+    together = kernel.train(params, clients, 2).select_clients(np.arange(len(clients)))
     for size in (1, 2, 3, 5):
         for first in range(0, len(clients), size):
             here = np.arange(first, min(first + size, len(clients)))
-            assert_same(kernel.train(params, clients[here], 2), together.at(here))
+            assert_same(kernel.train(params, clients[here], 2), together.select_clients(here))
 
 
 def test_the_sequential_kernel_does_not_depend_on_grouping() -> None:

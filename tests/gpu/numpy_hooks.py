@@ -18,15 +18,15 @@ class InPlaceScaffold(Scaffold):
     """SCAFFOLD, written so that it modifies its arguments."""
 
     def before_training(self, lane):
-        shift = lane.own["control"]
+        shift = lane.stored["control"]
         _require_numpy(shift, lane.params, lane.shared["c"])
         np.subtract(lane.shared["c"], shift, out=shift)
         return TrainingAdjustments(shift=shift)
 
     def after_training(self, lane, trained):
-        _require_numpy(trained.delta, trained.shift, lane.own["control"])
+        _require_numpy(trained.delta, trained.shift, lane.stored["control"])
         return super().after_training(lane, trained)
 
     def get_reference_vectors(self, lane):
-        _require_numpy(lane.own["control"])
-        return lane.own
+        _require_numpy(lane.stored["control"])
+        return lane.stored

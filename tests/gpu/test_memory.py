@@ -61,11 +61,11 @@ def test_a_lane_synchronizes_at_most_twice():
 def test_an_automatic_lane_stays_within_lane_bytes(client, model, data, lane_bytes):
     source = scenario(client | {"lane_bytes": lane_bytes}, model=model, data=data, **EVERYBODY)
     trainer, start = trainer_and_start(source)
-    assert 1 < trainer.plan.lane <= data["clients"]
+    assert 1 < trainer.kernel_choice.lane_size <= data["clients"]
     gc.collect()
     simulated_cuda.reset()
     before = simulated_cuda.counts()["live"] + start.nbytes  # the global model is there once for all lanes
-    list(trainer.train_lanes(start, np.arange(trainer.plan.lane), 1))
+    list(trainer.train_lanes(start, np.arange(trainer.kernel_choice.lane_size), 1))
     used = simulated_cuda.counts()["peak"] - before
     assert lane_bytes / 3 < used <= lane_bytes
 

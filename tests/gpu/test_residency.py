@@ -114,7 +114,7 @@ def test_no_evaluation_runs_on_the_cpu(monkeypatch):
     monkeypatch.setattr(
         Evaluator,
         "_loaded_model",
-        lambda self, params: devices.append(self.arrays.device.type) or holding(self, params),
+        lambda self, params: devices.append(self.array_device.device.type) or holding(self, params),
     )
     final = run(scenario(evaluate=PER_CLIENT))["final"]
     assert {"test_loss", "client_accuracy_mean", "personal_accuracy_mean"} <= final.keys()

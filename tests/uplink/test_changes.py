@@ -47,10 +47,10 @@ class AllOrNothing(Codec):
 
     unbiased = True
 
-    def code(self, vector, chance):
-        return vector * np.float32(2 * (chance.random() < 0.5))
+    def compress(self, vector, generator):
+        return vector * np.float32(2 * (generator.random() < 0.5))
 
-    def nbytes(self, size):
+    def count_bytes(self, size):
         return 4 * size
 '''
 

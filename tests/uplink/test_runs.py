@@ -95,10 +95,10 @@ class Threshold(Codec):
 
     least: float = 0.08
 
-    def code(self, vector, chance):
+    def compress(self, vector, generator):
         return np.where(np.abs(vector) >= self.least, vector, np.float32(0))
 
-    def nbytes(self, size):
+    def count_bytes(self, size):
         return 8 * size
 '''
 
