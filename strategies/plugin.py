@@ -17,7 +17,7 @@ from fedsim.strategies.gossip import Gossip
 
 RULE_METHODS = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
 """The methods that the engine calls on a rule, and their arguments."""
-GOSSIP_METHODS = {"start": ("environment",), "select_training_clients": ("state", "environment", "round", "present")}
+GOSSIP_METHODS = {"start": ("world",), "select_training_clients": ("state", "world", "round", "present")}
 FLOWER_STRATEGY_ADVICE = (
     "is a Flower strategy. Select one of Flower's built-in strategies with `{name: stock, flower: FedAdam}`, or run "
     "your own inside its app with `fedsim flower-app PATH --participation ...`"

@@ -7,7 +7,7 @@ import pytest
 import fedsim
 from fedsim.core.errors import FedsimError
 from tests.engine.matrix import full_except
-from tests.strategies.through_yaml import points
+from tests.strategies.through_yaml import run_trajectory
 
 TWO = """
 name: two
@@ -41,7 +41,7 @@ def test_model_matches_hand_calculation(strategy, server, tmp_path):
 
 
 def test_shorter_runs_end_on_the_same_trace(tmp_path):
-    found = points(f"{TWO}{TIMED}\nstrategy: {{name: ca2fl}}", 4, tmp_path)
+    found = run_trajectory(f"{TWO}{TIMED}\nstrategy: {{name: ca2fl}}", 4, tmp_path)
     assert found == pytest.approx(TRACES["{name: ca2fl}"], abs=1e-6)
 
 

@@ -35,8 +35,8 @@ import torch
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAvg as FlowerFedAvg
 
-from fedsim import Work
-from fedsim.core.client_hooks import Given
+from fedsim import LocalTrainingResult
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import LinearSum, Rule
 from fedsim.strategies.corrections.scaffold import Scaffold
 from fedsim.strategies.fedavg import FedAvg
@@ -122,7 +122,7 @@ class Squares(Fading):
 class ClaimsUnbiased(Fading):
     """Claims to be unbiased, but averages over the participants."""
 
-    def unbiased(self):
+    def is_unbiased(self):
         return True
 
 
@@ -160,27 +160,27 @@ class FavorsFirst(Fading):
 class NeverApplied(Scaffold):
     """Stores control variates, but never adds them to a gradient."""
 
-    def begin(self, lane):
-        return Given()
+    def before_training(self, lane):
+        return TrainingAdjustments()
 
 
 class CouplesClients(Scaffold):
     """Makes each client's gradient shift depend on the other clients in its batch."""
 
-    def begin(self, lane):
-        shift = lane.shared["c"] - lane.own["control"]
-        return Given(shift=shift - shift.mean(axis=0))
+    def before_training(self, lane):
+        shift = lane.shared["c"] - lane.stored["control"]
+        return TrainingAdjustments(shift=shift - shift.mean(axis=0))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Uncorrected(FedAvg):
-    def corrected_by(self):
+    def get_correction(self):
         return NeverApplied()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Coupled(FedAvg):
-    def corrected_by(self):
+    def get_correction(self):
         return CouplesClients()
 
 
@@ -226,17 +226,17 @@ class Local:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(module(x), y).backward()
             optimizer.step()
-        return Work(module, {}, {"times": (state or {"times": 0})["times"] + 1})
+        return LocalTrainingResult(module, {}, {"times": (state or {"times": 0})["times"] + 1})
 
 
 class UnseededWork:
     def train(self, module, batches, start, round, rng, state):
-        return Work(np.random.default_rng().normal(size=len(start)))
+        return LocalTrainingResult(np.random.default_rng().normal(size=len(start)))
 
 
 class CountingWork:
     def train(self, module, batches, start, round, rng, state):
-        return Work(np.full(len(start), next(COUNT), np.float32))
+        return LocalTrainingResult(np.full(len(start), next(COUNT), np.float32))
 
 
 class ServerNoise(FlowerFedAvg):

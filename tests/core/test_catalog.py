@@ -79,15 +79,15 @@ PARTITION = """
 from dataclasses import dataclass
 from typing import Literal
 import numpy as np
-from fedsim.data.partitions.config import Dealing
+from fedsim.data.partitions.config import PoolPartition
 
 @dataclass(frozen=True, kw_only=True)
-class InTurn(Dealing):
+class InTurn(PoolPartition):
     \"""Examples dealt in turn.\"""
 
     kind: Literal["in_turn"] = "in_turn"
 
-    def owners(self, labels, clients, seed):
+    def assign_clients(self, labels, clients, seed):
         return np.arange(len(labels), dtype=np.int64) % clients
 """
 MODEL = """
@@ -101,7 +101,7 @@ class Squashed(Network):
 
     name: Literal["squashed"] = "squashed"
 
-    def module(self, input_shape, num_classes):
+    def build_module(self, input_shape, num_classes):
         from math import prod
         from torch import nn
 

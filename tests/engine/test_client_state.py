@@ -18,7 +18,7 @@ from fedsim.engine.run.run import resume
 from fedsim.strategies.corrections.scaffold import Scaffold
 from fedsim.strategies.fedavg import FedAvg
 from tests.engine.matrix import full_except
-from tests.strategies.scripted import play, play_on, population
+from tests.strategies.scripted import population, run_round, run_scripted
 
 SCENARIO: dict[str, Any] = {
     "name": "named memories",
@@ -165,10 +165,10 @@ def delta(round: int, client: int) -> list[float]:
 def test_sums_over_all_memories_and_dot_products_match_hand_calculation(nodes: int) -> None:
     cohorts = [[0, 1], [1, 3], []]
     seen = []
-    _, strategy, grid = play(RequestsEverything(), population(4), [[]], delta, size=2, nodes=nodes)
+    _, strategy, grid = run_scripted(RequestsEverything(), population(4), [[]], delta, size=2, nodes=nodes)
     for number, clients in enumerate(cohorts, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
-        play_on(strategy, grid, number)
+        run_round(strategy, grid, number)
         assert strategy.state is not None
         seen.append(strategy.state.rule)
     # round 2: clients 0 and 1 for the first time, weights 10 (i + 1); no other client has a stored update
@@ -194,14 +194,14 @@ def test_missing_memory_counts_as_zero_in_dot_products() -> None:
             return super().step(state, cohort, {**sums, "all": np.zeros(2)})
 
     for nodes in (1, 2):
-        _, strategy, _ = play(WithoutMemories(), population(4), [[0, 1], [1, 2, 3]], delta, size=2, nodes=nodes)
+        _, strategy, _ = run_scripted(WithoutMemories(), population(4), [[0, 1], [1, 2, 3]], delta, size=2, nodes=nodes)
         assert strategy.state is not None
         assert strategy.state.rule.products.tolist() == [3 * 2**2 + 2**2 + 3**2 + 4**2, 0.0, 0.0]
 
 
 def test_repeated_task_updates_stored_vectors_once() -> None:
     rule = FedAvg(correction=Scaffold())
-    _, strategy, grid = play(rule, population(2), [[0, 1]], delta, size=2, nodes=1)
+    _, strategy, grid = run_scripted(rule, population(2), [[0, 1]], delta, size=2, nodes=1)
     node = grid.nodes[0]
     order = strategy.build_instructions(strategy.state, Cohort(2, np.arange(2)))  # type: ignore[arg-type]  # there is a state
     asked = {"gain": LinearSum(np.ones(2), -np.ones(2), stored=True, of="control")}

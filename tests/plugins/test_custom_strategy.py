@@ -52,7 +52,7 @@ import numpy as np
 
 from fedsim.core import LinearSum, Rule
 from fedsim.core.contracts import Dot
-from fedsim.optimizers.server import Transform
+from fedsim.optimizers.server import UpdateTransform
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +76,7 @@ class Mean(Rule):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Heavy(Transform):
+class Heavy(UpdateTransform):
     """Momentum that begins with the dtype of the parameters, and goes on with that of the update."""
 
     def init(self, params):

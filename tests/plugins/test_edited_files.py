@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 
 OWN = """
 from dataclasses import dataclass
@@ -58,8 +58,10 @@ def notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Module
         del sys.modules[name]
 
 
-def build_experiment(module: ModuleType) -> None:
-    build(read({"name": "n", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}, {"model": module.Net}))
+def build_with_model(module: ModuleType) -> None:
+    build_experiment(
+        read({"name": "n", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}, {"model": module.Net})
+    )
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["before the first run", "between runs"])
@@ -70,21 +72,21 @@ def test_file_edited_after_import_is_rejected_until_reloaded(
     notebook: ModuleType, first: bool, file: str, before: str, after: str
 ) -> None:
     if not first:
-        build_experiment(notebook)
+        build_with_model(notebook)
     path = Path(file).absolute()
     path.write_text(path.read_text().replace(before, after))
     for _ in range(2):
         with pytest.raises(ScenarioError, match=f"model.name: {path}: .*edited"):
-            build_experiment(notebook)
+            build_with_model(notebook)
     for name in ("edited_wide", "edited_net"):
         importlib.reload(sys.modules[name])
-    build_experiment(notebook)
+    build_with_model(notebook)
 
 
 def test_changed_line_endings_and_timestamps_are_not_edits(notebook: ModuleType) -> None:
-    build_experiment(notebook)
+    build_with_model(notebook)
     path = Path("edited_net.py")
     path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))
-    build_experiment(notebook)
+    build_with_model(notebook)
     path.touch()
-    build_experiment(notebook)
+    build_with_model(notebook)

@@ -145,7 +145,7 @@ MISTAKES = {
         "LinearSum(state.weights[cohort.clients])",
         "LinearSum(state.weights[cohort.clients], -state.weights[cohort.clients])",
         3,
-        r"/rule.py:10: ask: 'update' .* remembers = True",
+        r"/rule.py:10: ask: 'update' .* stores_updates = True",
     ),
     "no sum": (
         "rule.py",

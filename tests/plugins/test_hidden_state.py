@@ -101,7 +101,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import helpers
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 TABLE = torch.zeros(2)
 
@@ -114,7 +114,7 @@ class Sgd:
             sgd.zero_grad()
             cross_entropy(module(x), y).backward()
             sgd.step()
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Counts(Sgd):

@@ -16,7 +16,7 @@ from jsonschema import Draft7Validator
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
+from fedsim.engine.experiment import build_experiment
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.reference import resolve_reference
@@ -155,8 +155,8 @@ def test_file_edited_between_loading_and_running_is_rejected(project: Path) -> N
     scenario = load("s.yaml")
     (project / "net.py").write_text((project / "net.py").read_text().replace("relu", "tanh"))
     with pytest.raises(ScenarioError, match=r"model\.name: .*net\.py: "):
-        build(scenario)
-    assert build(load("s.yaml")).scenario.model != scenario.model
+        build_experiment(scenario)
+    assert build_experiment(load("s.yaml")).scenario.model != scenario.model
 
 
 @pytest.mark.slow
@@ -167,7 +167,7 @@ def test_pickled_plugins_load_without_their_files(project: Path, tmp_path_factor
         file.unlink()
     script = (
         "import pickle, sys\nmodel, rule = pickle.load(sys.stdin.buffer)\n"
-        "print(model.module((5,), 3).one.weight.shape[0], rule.fade, len(sys.path))"
+        "print(model.build_module((5,), 3).one.weight.shape[0], rule.fade, len(sys.path))"
     )
     elsewhere = tmp_path_factory.mktemp("elsewhere")
     done = subprocess.run([sys.executable, "-c", script], input=sent, capture_output=True, cwd=elsewhere, check=True)
@@ -202,7 +202,7 @@ import numpy as np
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 
 def net(input_shape, num_classes, width=16, **more):
@@ -235,7 +235,7 @@ class Idle:
         assert more == {"mu": 0.1}, more
 
     def train(self, module, batches, start, round, rng, state):
-        return Work(module)
+        return LocalTrainingResult(module)
 
 
 class Same:

@@ -19,11 +19,11 @@ from pathlib import Path
 
 import numpy as np
 from fedsim.core import Correction, LinearSum, Rule
-from fedsim.optimizers.server import Transform
+from fedsim.optimizers.server import UpdateTransform
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part(Transform):
+class Part(UpdateTransform):
     by: float = 0.5
 
     def init(self, params):

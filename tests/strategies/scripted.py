@@ -53,7 +53,7 @@ class ScriptedTrainer:
                 adjustments = build_adjustments(np.array([client]))
                 shift = 0.0 if adjustments.shift is None else 0.1 * adjustments.shift
                 halfway = delta / 2 - shift
-                delta = adjustments.rate * (delta - 2 * shift - 0.1 * adjustments.proximal_mu * halfway)
+                delta = adjustments.lr_factor * (delta - 2 * shift - 0.1 * adjustments.proximal_mu * halfway)
                 delta = (delta if adjustments.start is None else delta + adjustments.start - params).astype(np.float32)
             yield LaneResult(np.array([client]), delta, np.zeros(1), np.full(1, 2), np.ones(1, np.int64))
 
@@ -68,13 +68,13 @@ class ScriptedGrid(NodeGrid):
         nodes: int,
         dtype: Any = "float32",
         order: Callable[[list[Any]], list[Any]] = list,
-        halves: Sequence[ClientHooks] = (),
+        hooks: Sequence[ClientHooks] = (),
     ) -> None:
         super().__init__(nodes)
         trainer: Any = ScriptedTrainer(deltas, size)
-        names = ["delta", *(name for half in halves for name in half.stored_vectors)]
+        names = ["delta", *(name for hook in hooks for name in hook.stored_vectors)]
         self.nodes = [
-            Node(k, trainer, {name: Memory(size, dtype, name=name) for name in names}, hooks=halves)
+            Node(k, trainer, {name: Memory(size, dtype, name=name) for name in names}, hooks=hooks)
             for k in range(nodes)
         ]
         self.order = order
@@ -113,7 +113,7 @@ def population(
     )
 
 
-def play(
+def run_scripted(
     rule: Rule,
     all_clients: Population,
     cohorts: Sequence[Sequence[int]],
@@ -132,8 +132,8 @@ def play(
         nodes,
         has_rounded_memories=grid_options.get("dtype", "float32") != "float32",
     )
-    halves = [half for half in (rule, rule.get_correction()) if half is not None and not half.has_no_hooks]
-    grid = ScriptedGrid(deltas, size, nodes, halves=halves, **grid_options)
+    hooks = [hook for hook in (rule, rule.get_correction()) if hook is not None and not hook.has_no_hooks]
+    grid = ScriptedGrid(deltas, size, nodes, hooks=hooks, **grid_options)
     strategy.initialize_state(np.zeros(size, np.float32) if start is None else np.asarray(start, np.float32))
     return advance(strategy, grid, range(1, len(cohorts) + 1)), strategy, grid
 
@@ -141,13 +141,13 @@ def play(
 def advance(strategy: RuleStrategy, grid: NodeGrid, rounds: range) -> list[np.ndarray[Any, Any]]:
     trajectory = []
     for round in rounds:
-        play_on(strategy, grid, round)
+        run_round(strategy, grid, round)
         assert strategy.state is not None
         trajectory.append(strategy.state.params.copy())
     return trajectory
 
 
-def play_on(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
+def run_round(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
     """Run one more round and return its result."""
     assert strategy.state is not None
     model = arrays.build_array_record(params=strategy.state.params)

@@ -15,7 +15,7 @@ from fedsim.core import Cohort, Dot, LinearSum, ScenarioError
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedstale import AutoBetaState, FedStale
 
-from .scripted import play, population
+from .scripted import population, run_scripted
 
 N, D = 7, 3
 P = np.array([1.0, 0.3, 0.5, 0.9, 0.2, 0.7, 0.05])
@@ -82,7 +82,7 @@ def test_moving_averages_and_beta_match_a_reference_loop() -> None:
     rule = FedStale(beta="auto", beta_max=1.5)
     cohorts = [[0, 1, 4], [], [2, 1], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4, 5, 6], [1, 3], [0, 1, 2]]
     crowd = population(N, P.tolist(), A.tolist())
-    params, strategy, _ = play(rule, crowd, cohorts, noise, size=D, nodes=3)
+    params, strategy, _ = run_scripted(rule, crowd, cohorts, noise, size=D, nodes=3)
     memories, mean, w = np.zeros((N, D)), np.zeros(D), np.zeros(D)
     top = bottom = 0.0
     beta = 0.5
@@ -118,7 +118,7 @@ def test_beta_starts_at_one_half_and_is_clipped() -> None:
 
 
 def test_beta_stays_at_one_half_under_full_participation() -> None:
-    _, strategy, _ = play(FedStale(beta="auto"), population(3, [1.0] * 3), [[0, 1, 2]] * 4, noise, size=D)
+    _, strategy, _ = run_scripted(FedStale(beta="auto"), population(3, [1.0] * 3), [[0, 1, 2]] * 4, noise, size=D)
     assert strategy.state is not None
     assert strategy.state.rule.auto.beta == 0.5
 

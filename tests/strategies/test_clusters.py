@@ -207,7 +207,7 @@ def test_worker_processes_and_resuming_give_identical_results(strategy: Any, tmp
         (
             SPLIT | {"inner": {"name": "fedstale", "beta": "auto"}},
             {"participation": {"kind": "uniform", "size": 2}},
-            "coin|indep",
+            "indep",
         ),
         (SPLIT | {"weights": "examples"}, {}, r"weights: .*inner\.weights"),
         (SPLIT, {"engine": {"kind": "flower"}}, r"engine\.kind: clustered "),

@@ -37,7 +37,7 @@ from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.mifa import MIFA
 
 from .cases import mark_full_except
-from .through_yaml import TWO, points
+from .through_yaml import TWO, run_trajectory
 
 
 def from_text(text: str, rounds: int) -> Any:
@@ -62,7 +62,7 @@ TRACES: dict[str, list[float]] = {
 
 @pytest.mark.parametrize("strategy", TRACES)
 def test_trajectory_matches_a_hand_calculation(strategy: str, tmp_path: Path) -> None:
-    seen = points(f"{TWO}strategy: {strategy}\n", 5, tmp_path)
+    seen = run_trajectory(f"{TWO}strategy: {strategy}\n", 5, tmp_path)
     # FedADMM's clients remember models, so that float32 rounds once more
     assert seen == pytest.approx(TRACES[strategy], rel=2e-7 if "fedadmm" in strategy else 1e-7)
 
@@ -76,7 +76,7 @@ def test_scaffnew_communicates_only_in_the_drawn_rounds(tmp_path: Path) -> None:
     text = (
         f"{world}participation: {{kind: full}}\nseed: {SCAFFNEW_SEED}\nstrategy: {{name: scaffnew, probability: 0.5}}\n"
     )
-    assert points(text, 5, tmp_path) == pytest.approx([1.4, 1.67, 1.936, 2.1485, 2.3188], rel=1e-7)
+    assert run_trajectory(text, 5, tmp_path) == pytest.approx([1.4, 1.67, 1.936, 2.1485, 2.3188], rel=1e-7)
     sent = fedsim.load(tmp_path / "run").query("metric == 'bytes_up'")["value"]
     assert (sent > 0).tolist() == [False, True, False, True, True]
 
@@ -352,20 +352,20 @@ from typing import Annotated, ClassVar
 from annotated_types import Ge
 
 from fedsim.core import Correction
-from fedsim.core.client_hooks import Given
+from fedsim.core.client_hooks import TrainingAdjustments
 
 
 @dataclass(frozen=True, kw_only=True)
 class Pulled(Correction):
     """Add a share of what the client's last update was."""
 
-    memories: ClassVar[tuple[str, ...]] = ("last",)
+    stored_vectors: ClassVar[tuple[str, ...]] = ("last",)
     share: Annotated[float, Ge(0)] = 0.1
 
-    def begin(self, lane):
-        return Given(shift=-self.share * lane.own["last"])
+    def before_training(self, lane):
+        return TrainingAdjustments(shift=-self.share * lane.stored["last"])
 
-    def remember(self, lane, trained):
+    def after_training(self, lane, trained):
         return {"last": trained.delta}
 
     def start(self, params, population):
@@ -379,7 +379,7 @@ class Pulled(Correction):
 def test_custom_correction_matches_a_reference_loop(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(OWN)
     text = f"{TWO}strategy: {{name: fedavg, correction: {{name: './mine.py:Pulled', share: 0.5}}}}\n"
-    seen = points(text, 4, tmp_path)
+    seen = run_trajectory(text, 4, tmp_path)
     x, ends = 1.0, {0: 0.0, 1: 0.0}
     for clients, there in zip(COHORTS, seen, strict=False):
         deltas = {}

@@ -18,7 +18,7 @@ from fedsim.scenario import from_dict
 from fedsim.strategies.corrections.fedhyper import ClientLrState, FedHyper
 
 from .cases import mark_full_except
-from .through_yaml import ONE, points
+from .through_yaml import ONE, run_trajectory
 
 POPULATION, COHORT = Population(np.ones(1, np.int64), np.ones(1)), Cohort(1, np.array([0]))
 
@@ -59,7 +59,7 @@ def test_the_rate_that_a_client_receives_changes_from_the_third_round_on(tmp_pat
         update = -0.1 * b * w
         w, b, last = w + update, b + update * last, update
         wanted.append(w)
-    seen = points(ONE + strategy, 5, tmp_path)
+    seen = run_trajectory(ONE + strategy, 5, tmp_path)
     assert seen == pytest.approx(wanted, rel=2e-7)
     # without it: 0.9, 0.81, 0.729; the third step is 1.009 times as long
     assert 0.81 - seen[2] == pytest.approx(0.081 * 1.009, abs=1e-7)
@@ -84,7 +84,7 @@ def steps(form: str, epsilon: float, rounds: int, bound: float = 3.0) -> list[fl
 @pytest.mark.parametrize(("form", "epsilon"), [("cl", 0.2), ("cl", 0.0), ("both", 0.5)])
 def test_the_rate_of_each_step_follows_the_clients_gradients(form: str, epsilon: float, tmp_path: Path) -> None:
     text = f"strategy: {{name: fedavg, correction: {{name: fedhyper, form: {form}, epsilon: {epsilon}}}}}"
-    seen = points(ONE.replace("local_steps: 1", "local_steps: 3") + text, 3, tmp_path)
+    seen = run_trajectory(ONE.replace("local_steps: 1", "local_steps: 3") + text, 3, tmp_path)
     assert seen == pytest.approx(steps(form, epsilon, 3), rel=1e-6)
     # by hand: steps of .1, .19 and .25561, as 1 + 1 (.9) = 1.9 and 1.9 + .9 (.729) = 2.5561
     assert seen[0] == pytest.approx(0.9 * 0.81 * 0.74439, rel=1e-6)
@@ -116,7 +116,7 @@ data: {{dataset: quadratic, centers: [[0.0], [{center}]], curvature: [1.0, 3.0]}
 model: {{name: point, init: [1.0]}}
 client: {{local_steps: 6, lr: {lr}, momentum: 0.5}}
 strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: authors}}}}"""
-    assert points(text, 3, tmp_path) == pytest.approx(wanted, rel=1e-5)
+    assert run_trajectory(text, 3, tmp_path) == pytest.approx(wanted, rel=1e-5)
 
 
 def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:

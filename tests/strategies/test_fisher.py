@@ -36,7 +36,9 @@ def merged(x: Any, models: Any, information: Any, examples: Any = (1, 1), rule: 
     cohort, delta = Cohort(1, np.arange(len(counts))), np.asarray(models, float) - x
     ones = np.ones(len(counts), np.int64)
     made = {"delta": delta}
-    made |= rule.remember(LANE, TrainedClients(delta, ones, np.ones(len(ones)), fisher=np.asarray(information, float)))
+    made |= rule.after_training(
+        LANE, TrainedClients(delta, ones, np.ones(len(ones)), fisher=np.asarray(information, float))
+    )
     state = rule.start(x.astype(np.float32), crowd)
     sums = {name: one.fresh @ made[one.of] for name, one in rule.ask(state, cohort).items()}
     return np.asarray(x + rule.step(state, cohort, sums)[1])

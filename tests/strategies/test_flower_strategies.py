@@ -157,7 +157,7 @@ def test_a_wrapper_carries_fedprox_to_the_clients(tmp_path: Path) -> None:
 def list_errors(strategy: dict[str, Any], **changes: Any) -> list[str]:
     with pytest.raises(ScenarioError) as error:
         fedsim.scenario.from_dict(SCENARIO | {"strategy": strategy} | changes)
-    return [f"{problem.key}: {problem.message}" for problem in error.value.find_problems]
+    return [f"{problem.key}: {problem.message}" for problem in error.value.problems]
 
 
 @pytest.mark.parametrize("name", sorted(UNSUPPORTED))

@@ -14,7 +14,7 @@ from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
 from fedsim.strategies.mifa import MIFA
 
-from .scripted import ScriptedGrid, advance, play_on, population
+from .scripted import ScriptedGrid, advance, population, run_round
 
 N, D = 5, 3
 P = (1.0, 0.3, 0.5, 0.9, 0.2)
@@ -44,7 +44,7 @@ def test_update_equals_its_coefficients_times_the_sent_deltas(rule: Rule) -> Non
     strategy, grid = start_strategy(rule, falling)
     sent = np.zeros((N, D))
     for round, clients in enumerate(COHORTS, start=1):
-        outcome = play_on(strategy, grid, round)
+        outcome = run_round(strategy, grid, round)
         assert outcome.coefficients is not None
         assert outcome.coefficients.stale is not None
         assert outcome.update is not None
@@ -95,7 +95,7 @@ def test_update_is_linear_in_beta_above_one() -> None:
     for beta in (0.0, 1.0, 2.0):
         strategy, grid = start_strategy(FedStale(beta=beta), None)
         advance(strategy, grid, range(1, 4))
-        update = play_on(strategy, grid, 4).update
+        update = run_round(strategy, grid, 4).update
         assert update is not None
         ends[beta] = update
     np.testing.assert_allclose(ends[2.0], 2 * ends[1.0] - ends[0.0], atol=1e-12)

@@ -19,8 +19,8 @@ from fedsim.strategies.mifa import MIFA
 from fedsim.strategies.mimic import MimiC
 
 from .cases import mark_full_except
-from .scripted import from_table, play, population
-from .through_yaml import TWO, points
+from .scripted import from_table, population, run_scripted
+from .through_yaml import TWO, run_trajectory
 
 N, D = 5, 4
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [], [0, 1, 2, 3, 4]]
@@ -31,7 +31,7 @@ def noise(round: int, client: int) -> Any:
 
 
 def run_rule(rule: Any, crowd: Population | None = None, **more: Any) -> list[Any]:
-    return play(rule, crowd or population(N), COHORTS, noise, size=D, **more)[0]
+    return run_scripted(rule, crowd or population(N), COHORTS, noise, size=D, **more)[0]
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def run_rule(rule: Any, crowd: Population | None = None, **more: Any) -> list[An
     ],
 )
 def test_trajectory_matches_reference_values(strategy: str, after: tuple[float, ...], tmp_path: Path) -> None:
-    assert points(f"{TWO}\nstrategy: {strategy}", 5, tmp_path) == pytest.approx(after, rel=1e-7)
+    assert run_trajectory(f"{TWO}\nstrategy: {strategy}", 5, tmp_path) == pytest.approx(after, rel=1e-7)
 
 
 def test_fedar_with_gamma_one_equals_mifa() -> None:
@@ -55,12 +55,12 @@ def test_fedar_with_gamma_one_equals_mifa() -> None:
 
 def test_fedar_ages_clients_that_never_participated() -> None:
     # one of two clients comes once: 1 * d / (1 + 1/2), then 1/2 d / (1/2 + 1/4), then 1/4 d / (1/4 + 1/8): 2/3 d each
-    params, _, _ = play(FedAR(gamma=0.5), population(2), [[0], [], []], from_table({1: {0: 3.0}}))
+    params, _, _ = run_scripted(FedAR(gamma=0.5), population(2), [[0], [], []], from_table({1: {0: 3.0}}))
     assert [float(p[0]) for p in params] == pytest.approx([2, 4, 6], rel=1e-6)
 
 
 def test_fedar_weights_do_not_underflow_in_many_empty_rounds() -> None:
-    params, _, _ = play(FedAR(gamma=0.01), population(2), [[0], *[[]] * 200], from_table({1: {0: 3.0}}))
+    params, _, _ = run_scripted(FedAR(gamma=0.01), population(2), [[0], *[[]] * 200], from_table({1: {0: 3.0}}))
     assert float(params[-1][0]) == pytest.approx(201 * 3 / 1.01, rel=1e-5)
 
 
@@ -107,7 +107,9 @@ def test_fednova_uses_the_step_counts_of_the_scenario(tmp_path: Path) -> None:
 
 
 def test_equal_deltas_make_fedexp_fedavg() -> None:
-    same = [play(rule, population(N), COHORTS, lambda r, c: noise(r, 0), size=D)[0] for rule in (FedExP(), FedAvg())]
+    same = [
+        run_scripted(rule, population(N), COHORTS, lambda r, c: noise(r, 0), size=D)[0] for rule in (FedExP(), FedAvg())
+    ]
     np.testing.assert_allclose(same[0], same[1], rtol=0, atol=1e-6)
 
 
@@ -127,7 +129,7 @@ def test_mimic_matches_a_hand_calculation() -> None:
     # round 1 {0, 1}: v = (2 + 4)/2 = 3, c = (3 - 2, 3 - 4) = (1, -1); round 2 {0}: v = 3 + 1 = 4, c_0 = 4 - 3 = 1
     # round 3 {0, 1, 2}: v = [(2 + 1) + (5 - 1) + 8]/3 = 5, c = (3, 0, -3); round 4 none; round 5 {2}: v = 7 - 3 = 4
     table = from_table({1: {0: 2, 1: 4}, 2: {0: 3}, 3: {0: 2, 1: 5, 2: 8}, 5: {2: 7}})
-    params, strategy, _ = play(MimiC(), population(3), [[0, 1], [0], [0, 1, 2], [], [2]], table)
+    params, strategy, _ = run_scripted(MimiC(), population(3), [[0, 1], [0], [0, 1, 2], [], [2]], table)
     assert [float(p[0]) for p in params] == [3, 7, 12, 12, 16]
     assert strategy.state is not None
     assert strategy.state.rule.rounds.tolist() == [3, 5]  # nobody's last round is 1 or 2 any more

@@ -20,7 +20,7 @@ from fedsim.strategies.fedsteer import FedSteer, select_by_matching_pursuit
 
 from .cases import mark_full_except
 from .scripted import population
-from .through_yaml import TWO, points
+from .through_yaml import TWO, run_trajectory
 
 AUTHORS = {
     name: json.loads((Path(__file__).parent / f"data/{name}.json").read_text()) for name in ("fedawe", "fedsteer")
@@ -79,7 +79,7 @@ def build_steer_scenario(**strategy):
     ],
 )
 def test_trajectory_matches_reference_values(tmp_path, strategy, expected):
-    assert points(f"{TWO}strategy: {strategy}", 5, tmp_path) == pytest.approx(expected, abs=1e-6)
+    assert run_trajectory(f"{TWO}strategy: {strategy}", 5, tmp_path) == pytest.approx(expected, abs=1e-6)
 
 
 def test_the_mean_of_the_clients_models_under_fedpbc():
@@ -211,7 +211,9 @@ def test_clients_with_their_own_models_cause_the_traffic_of_fedavg(tmp_path, nam
 
 def test_clipping_bounds_the_step_from_a_clients_own_model(tmp_path):
     # Client 1 starts from 1 in round 2, moves by 0.1 and counts twice.
-    found = points(TWO.replace("lr: 0.1", "lr: 0.1, clip_update: 0.1") + "strategy: {name: fedawe}", 2, tmp_path)
+    found = run_trajectory(
+        TWO.replace("lr: 0.1", "lr: 0.1, clip_update: 0.1") + "strategy: {name: fedawe}", 2, tmp_path
+    )
     assert found == pytest.approx([0.9, 1.2], abs=1e-6)
 
 

@@ -27,7 +27,7 @@ from fedsim.strategies.fedsteer import FedSteer
 from fedsim.strategies.fedvarp import FedVARP
 
 from .cases import mark_full_except
-from .scripted import advance, play, play_on, population
+from .scripted import advance, population, run_round, run_scripted
 
 N, D = 5, 7
 P = (1.0, 0.3, 0.5, 0.9, 0.2)
@@ -90,14 +90,14 @@ def test_same_inputs_give_identical_results_and_inputs_stay_untouched(rule: Rule
 
 @some_forms
 def test_parameters_keep_their_shape_and_type_and_stay_finite_with_empty_cohorts(rule: Rule) -> None:
-    params, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
+    params, _, _ = run_scripted(rule, build_population(), COHORTS, noise, size=D)
     assert all(p.shape == (D,) and p.dtype == np.float32 and np.isfinite(p).all() for p in params)
 
 
 @some_forms
 def test_the_order_of_replies_changes_nothing(rule: Rule) -> None:
-    straight, _, _ = play(rule, build_population(), COHORTS, noise, size=D, nodes=3)
-    backwards, _, _ = play(
+    straight, _, _ = run_scripted(rule, build_population(), COHORTS, noise, size=D, nodes=3)
+    backwards, _, _ = run_scripted(
         rule, build_population(), COHORTS, noise, size=D, nodes=3, order=lambda replies: replies[::-1]
     )
     assert [p.tobytes() for p in straight] == [p.tobytes() for p in backwards]
@@ -105,8 +105,8 @@ def test_the_order_of_replies_changes_nothing(rule: Rule) -> None:
 
 @each_form
 def test_restored_state_continues_with_identical_results(rule: Rule) -> None:
-    whole, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
-    first, strategy, grid = play(rule, build_population(), COHORTS[:3], noise, size=D)
+    whole, _, _ = run_scripted(rule, build_population(), COHORTS, noise, size=D)
+    first, strategy, grid = run_scripted(rule, build_population(), COHORTS[:3], noise, size=D)
     assert strategy.state is not None
     saved = {name: array.copy() for name, array in flatten_state(strategy.state).items()}
     fresh = copy.copy(strategy)
@@ -123,11 +123,11 @@ def test_linear_rule_moves_the_model_by_its_coefficients(rule: Rule, weights: An
         weights = None  # This rule supports only uniform weights.
     crowd = build_population(weights)
     plain = replace(rule, server_optimizer=None)
-    _, strategy, grid = play(plain, crowd, [[]], noise, size=D)
+    _, strategy, grid = run_scripted(plain, crowd, [[]], noise, size=D)
     memories = np.zeros((N, D))
     for number, clients in enumerate(COHORTS, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
-        outcome = play_on(strategy, grid, number)
+        outcome = run_round(strategy, grid, number)
         used = compute_coefficients(plain, outcome.previous_rule_state, outcome.cohort, crowd.weights)
         deltas = np.array([noise(number, c) for c in clients], np.float32).reshape(-1, D)
         expected = used.fresh @ deltas
@@ -166,39 +166,39 @@ LIKE_FEDAVG = {
 @pytest.mark.parametrize("rule", LIKE_FEDAVG.values(), ids=LIKE_FEDAVG.keys())
 def test_full_participation_equals_fedavg(rule: Rule) -> None:
     crowd = population(N, [1.0] * N)
-    reference, _, _ = play(FedAvg(), crowd, ALL * 4, noise, size=D)
-    params, _, _ = play(rule, crowd, ALL * 4, noise, size=D)
+    reference, _, _ = run_scripted(FedAvg(), crowd, ALL * 4, noise, size=D)
+    params, _, _ = run_scripted(rule, crowd, ALL * 4, noise, size=D)
     np.testing.assert_allclose(params, reference, rtol=0, atol=1e-6)
 
 
 def test_fedstale_with_beta_zero_equals_fedavg() -> None:
-    one, _, _ = play(FedStale(beta=0.0), build_population(A), COHORTS, noise, size=D)
-    other, _, _ = play(FedAvg(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
+    one, _, _ = run_scripted(FedStale(beta=0.0), build_population(A), COHORTS, noise, size=D)
+    other, _, _ = run_scripted(FedAvg(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
 def test_fedstale_with_beta_one_equals_fedvarp() -> None:
-    one, _, _ = play(FedStale(beta=1.0), build_population(A), COHORTS, noise, size=D)
-    other, _, _ = play(FedVARP(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
+    one, _, _ = run_scripted(FedStale(beta=1.0), build_population(A), COHORTS, noise, size=D)
+    other, _, _ = run_scripted(FedVARP(normalise="inverse_probability"), build_population(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
 def test_the_two_forms_of_fedvarp_agree_at_a_fixed_cohort_size_and_equal_probabilities() -> None:
     crowd = population(4, [0.5] * 4)
     cohorts = [[0, 1], [2, 3], [0, 3], [1, 2], [0, 2]]
-    one, _, _ = play(FedVARP(), crowd, cohorts, noise, size=D)
-    other, _, _ = play(FedVARP(normalise="inverse_probability"), crowd, cohorts, noise, size=D)
+    one, _, _ = run_scripted(FedVARP(), crowd, cohorts, noise, size=D)
+    other, _, _ = run_scripted(FedVARP(normalise="inverse_probability"), crowd, cohorts, noise, size=D)
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-6)
 
 
 def test_fedau_with_cutoff_one_equals_fedavg_over_the_population() -> None:
-    one, _, _ = play(FedAU(cutoff=1), build_population(), COHORTS, noise, size=D)
-    other, _, _ = play(FedAvg(normalise="population"), build_population(), COHORTS, noise, size=D)
+    one, _, _ = run_scripted(FedAU(cutoff=1), build_population(), COHORTS, noise, size=D)
+    other, _, _ = run_scripted(FedAvg(normalise="population"), build_population(), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
 def test_fedau_weights_stay_one_at_full_participation() -> None:
-    _, strategy, _ = play(FedAU(), build_population(), ALL * 5, noise, size=D)
+    _, strategy, _ = run_scripted(FedAU(), build_population(), ALL * 5, noise, size=D)
     assert strategy.state is not None
     assert strategy.state.rule.weight.tolist() == [1.0] * N
 
@@ -206,15 +206,15 @@ def test_fedau_weights_stay_one_at_full_participation() -> None:
 def test_one_step_is_linear_in_beta() -> None:
     at = {}
     for beta in (0.0, 0.5, 1.0):
-        params, _, _ = play(FedStale(beta=beta), build_population(), [ALL[0]], noise, size=D)
-        second, _, _ = play(FedStale(beta=beta), build_population(), [ALL[0], [1, 2]], noise, size=D)
+        params, _, _ = run_scripted(FedStale(beta=beta), build_population(), [ALL[0]], noise, size=D)
+        second, _, _ = run_scripted(FedStale(beta=beta), build_population(), [ALL[0], [1, 2]], noise, size=D)
         at[beta] = second[1].astype(np.float64) - params[0]
     np.testing.assert_allclose(at[0.5], 0.5 * (at[0.0] + at[1.0]), atol=1e-6)
 
 
 def test_the_first_round_does_not_depend_on_beta() -> None:
     first = {
-        beta: play(FedStale(beta=beta), build_population(), [[0, 2]], noise, size=D)[0][0].tobytes()
+        beta: run_scripted(FedStale(beta=beta), build_population(), [[0, 2]], noise, size=D)[0][0].tobytes()
         for beta in (0.0, 0.4, 1.0)
     }
     assert len(set(first.values())) == 1
@@ -266,11 +266,11 @@ def find_unused_options(forms: Iterable[Rule]) -> set[str]:
     """Return the numeric options that move the result of none of these forms of a rule."""
     options, alive = set(), set()
     for rule in forms:
-        reference, _, _ = play(rule, build_population(), COHORTS, noise, size=D)
+        reference, _, _ = run_scripted(rule, build_population(), COHORTS, noise, size=D)
         for name, other in vary_options(rule):
             options.add(name)
             if name not in alive:
-                params, _, _ = play(other, build_population(), COHORTS, noise, size=D)
+                params, _, _ = run_scripted(other, build_population(), COHORTS, noise, size=D)
                 alive |= {name} if params[-1].tobytes() != reference[-1].tobytes() else set()
     assert "server_lr" in options
     return options - alive

@@ -12,7 +12,7 @@ from fedsim.core import ClientRows, FedsimError, Reply
 from fedsim.core.sums import combine_node_replies
 
 from . import row_rules
-from .scripted import play, population
+from .scripted import population, run_scripted
 
 RULES = Path(row_rules.__file__)
 CENTERS = np.random.default_rng(3).normal(size=(7, 4))
@@ -54,7 +54,7 @@ def test_median_equals_a_direct_computation(tmp_path):
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_selected_rows_and_dots_arrive_in_client_order_through_messages(nodes):
     deltas = np.random.default_rng(4).normal(size=(len(COHORTS) + 1, 7, 4)).astype(np.float32)
-    found, *_ = play(
+    found, *_ = run_scripted(
         row_rules.Ranked(), population(7), COHORTS, lambda t, i: deltas[t, i], size=4, nodes=nodes, order=reversed
     )
     expected, stored = np.zeros(4), np.zeros((7, 4))

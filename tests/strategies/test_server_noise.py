@@ -268,7 +268,7 @@ def test_epsilon_is_reported_at_each_evaluation(
 def test_settings_without_a_valid_epsilon_are_rejected(changes: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         from_dict({**SCENARIO, "strategy": PRIVATE, **changes})
-    assert {problem.key for problem in caught.value.find_problems} == {f"{key}.dp_delta"}
+    assert {problem.key for problem in caught.value.problems} == {f"{key}.dp_delta"}
     assert caught.value.exit_code == 2
 
 

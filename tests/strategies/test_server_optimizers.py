@@ -25,8 +25,8 @@ from fedsim.scenario import from_dict, scenario_hash
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.mifa import MIFA
 
-from .scripted import play, play_on, population
-from .through_yaml import ONE, TWO, points
+from .scripted import population, run_round, run_scripted
+from .through_yaml import ONE, TWO, run_trajectory
 
 D = 6
 COHORTS = [[0, 1], [2], [], [0, 2], [], [1], [0, 1, 2]]
@@ -37,7 +37,7 @@ def noise(round: int, client: int) -> Any:
 
 
 def run_rule(rule: Any, cohorts: Any = COHORTS) -> list[np.ndarray[Any, Any]]:
-    return play(rule, population(3), cohorts, noise, size=D)[0]
+    return run_scripted(rule, population(3), cohorts, noise, size=D)[0]
 
 
 def updates(transform: UpdateTransform, given: Any, params: Any = None, layout: Layout | None = None) -> Any:
@@ -61,12 +61,12 @@ def updates(transform: UpdateTransform, given: Any, params: Any = None, layout: 
 )
 def test_trajectory_matches_reference_values(optimizer: str, after: tuple[float, ...], tmp_path: Path) -> None:
     text = f"{TWO}\nstrategy: {{name: fedavg, normalise: participants{optimizer}}}"
-    assert points(text, 5, tmp_path) == pytest.approx(after, rel=1e-7)
+    assert run_trajectory(text, 5, tmp_path) == pytest.approx(after, rel=1e-7)
 
 
 def test_fedhyper_trajectory_matches_reference_values(tmp_path: Path) -> None:
     text = f"{ONE}\nstrategy: {{name: fedavg, server_optimizer: {{kind: fedhyper, bound: 3}}}}"
-    assert points(text, 4, tmp_path) == pytest.approx((0.9, 0.80919, 0.72695342, 0.65264677), rel=1e-7)
+    assert run_trajectory(text, 4, tmp_path) == pytest.approx((0.9, 0.80919, 0.72695342, 0.65264677), rel=1e-7)
 
 
 def test_fedhyper_rates_match_reference_values() -> None:
@@ -141,7 +141,7 @@ def test_adam_matches_flower_at_its_bias_corrected_rate() -> None:
     # Flower multiplies eta by sqrt(1 - beta_2^(r+1)) / (1 - beta_1^(r+1)) in round r, which the paper does not
     eta, beta1, beta2 = 0.2, 0.8, 0.95
     theirs = FedAdam(eta=eta, beta_1=beta1, beta_2=beta2, tau=0.01)
-    _, strategy, grid = play(
+    _, strategy, grid = run_scripted(
         FedAvg(server_optimizer=Adam(beta1=beta1, beta2=beta2, tau=0.01)), population(3), [[]], noise, size=D
     )
     strategy.participation = lambda round: np.arange(3, dtype=np.int64)
@@ -149,7 +149,7 @@ def test_adam_matches_flower_at_its_bias_corrected_rate() -> None:
     for round in range(2, 7):
         rate = eta * np.sqrt(1 - beta2 ** (round + 1)) / (1 - beta1 ** (round + 1))
         strategy.rule = replace(strategy.rule, server_lr=float(rate))
-        play_on(strategy, grid, round)
+        run_round(strategy, grid, round)
         x = _flower(theirs, x, round)
         assert strategy.state is not None
         np.testing.assert_allclose(strategy.state.params, x, rtol=2e-6)
@@ -201,7 +201,7 @@ def test_adabelief_has_the_steps_computed_by_hand() -> None:
 def test_weight_decay_is_that_of_torchs_sgd_with_the_update_as_negative_gradient() -> None:
     start = np.linspace(-2, 3, D, dtype=np.float32)
     rule = FedAvg(server_lr=0.5, server_weight_decay=0.1)
-    found, _, _ = play(rule, population(3), [[0, 1], [], [2]], noise, size=D, start=start)
+    found, _, _ = run_scripted(rule, population(3), [[0, 1], [], [2]], noise, size=D, start=start)
     w = torch.tensor(start, requires_grad=True)
     sgd = torch.optim.SGD([w], lr=0.5, weight_decay=0.1)
     for round, clients in ((1, [0, 1]), (3, [2])):

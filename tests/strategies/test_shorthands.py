@@ -65,7 +65,7 @@ def test_flower_only_methods_suggest_the_stock_strategy(name: str, flower: str) 
 def test_contradicting_options_are_rejected(changes: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         from_dict(BASE | changes)
-    assert [problem.key for problem in caught.value.find_problems] == [key]
+    assert [problem.key for problem in caught.value.problems] == [key]
 
 
 def test_the_default_probe_does_not_repeat_fedavg() -> None:

@@ -15,7 +15,7 @@ from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
 from fedsim.strategies.mifa import MIFA
 
-from .scripted import from_table, play, population, round_of
+from .scripted import from_table, population, round_of, run_scripted
 
 # R1 S={1,2}, R2 S={1,3}, R3 S={1,2}; deltas prescribed; a = 1/3, p = (1, 1/2, 1/4), w = 0, server_lr = 1
 COHORTS = [[0, 1], [0, 2], [0, 1]]
@@ -41,12 +41,12 @@ P = (1.0, 0.5, 0.25)
 def test_prescribed_deltas_give_the_parameters_computed_by_hand(
     rule: Rule, after: tuple[Fraction, ...], nodes: int
 ) -> None:
-    params, _, _ = play(rule, population(3, P), COHORTS, DELTAS, nodes=nodes)
+    params, _, _ = run_scripted(rule, population(3, P), COHORTS, DELTAS, nodes=nodes)
     np.testing.assert_allclose([p[0] for p in params], [float(x) for x in after], rtol=3e-7)
 
 
 def test_each_client_stores_its_last_update() -> None:
-    _, _, grid = play(FedStale(), population(3, P), COHORTS, DELTAS)
+    _, _, grid = run_scripted(FedStale(), population(3, P), COHORTS, DELTAS)
     held = {
         client: float(row[0])
         for node in grid.nodes
@@ -59,7 +59,7 @@ def test_each_client_stores_its_last_update() -> None:
 @pytest.mark.parametrize("rule", [FedStale(), FedVARP(normalise="inverse_probability"), MIFA(), FedVARP()])
 def test_running_mean_equals_the_recomputed_mean(rule: Rule) -> None:
     people = population(3, P)
-    _, strategy, grid = play(rule, people, COHORTS, DELTAS)
+    _, strategy, grid = run_scripted(rule, people, COHORTS, DELTAS)
     assert strategy.state is not None
     np.testing.assert_allclose(strategy.state.rule.mean, grid.recompute_memory_sum(people.weights), rtol=1e-12)
 
@@ -82,18 +82,20 @@ def test_fedau_weights_follow_the_trace_computed_by_hand() -> None:
 def test_fedau_uses_a_weight_before_it_is_updated() -> None:
     # seen in every second round, first in round 2: the first participation still counts 1, not 2
     rule = FedAU()
-    params, _, _ = play(rule, population(1), [[], [0], [], [0]], lambda round, client: [1.0], nodes=1)
+    params, _, _ = run_scripted(rule, population(1), [[], [0], [], [0]], lambda round, client: [1.0], nodes=1)
     assert [float(p[0]) for p in params] == [0.0, 1.0, 1.0, 3.0]
 
 
 def test_mifa_waits_until_every_client_has_been_seen() -> None:
-    params, _, _ = play(MIFA(init="wait"), population(3, P), [[0], [0, 2], [], [1]], lambda round, client: [3.0])
+    params, _, _ = run_scripted(
+        MIFA(init="wait"), population(3, P), [[0], [0, 2], [], [1]], lambda round, client: [3.0]
+    )
     assert [float(p[0]) for p in params] == [0.0, 0.0, 0.0, 3.0]
 
 
 def test_estimated_probabilities_are_used_before_they_are_updated_and_advance_in_empty_rounds() -> None:
     rule = FedAvg(normalise="inverse_probability", probabilities="estimated")
-    params, _, _ = play(rule, population(1), [[], [0], [0], [0]], lambda round, client: [1.0], nodes=1)
+    params, _, _ = run_scripted(rule, population(1), [[], [0], [0], [0]], lambda round, client: [1.0], nodes=1)
     # weights entering rounds 2, 3, 4: 1 (never closed), 2 (closed in round 2), 3/2
     np.testing.assert_allclose([p[0] for p in params], [0.0, 1.0, 3.0, 4.5])
 

@@ -23,7 +23,7 @@ client: {local_steps: 1, lr: 0.1}
 """
 
 
-def points(text: str, rounds: int, folder: Path) -> list[float]:
+def run_trajectory(text: str, rounds: int, folder: Path) -> list[float]:
     """Run a scenario once, and return its scalar model after each round, read from the checkpoints."""
     file = folder / "s.yaml"
     file.write_text(f"{text}\nrounds: {rounds}\ncheckpoint: {{every: 1, keep: {rounds}}}\n")
