@@ -241,12 +241,12 @@ def _normalize_channels(x: LazyArray, normalization: Normalization, training: In
 def _measure_channels(x: LazyArray, training: Ints) -> tuple[Array, Array]:
     """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
     sample = rng.create_generator(x.seed, "lazy.statistics").permutation(training)[:MAX_NORMALIZATION_EXAMPLES]
-    means, variances = (np.array(column) for column in zip(*_iterate_moments(x, sample), strict=True))
+    means, variances = (np.array(column) for column in zip(*_iterate_means_and_variances(x, sample), strict=True))
     mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.
 
 
-def _iterate_moments(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
+def _iterate_means_and_variances(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
     for index in sample:
         values = x[index].astype(np.float64).reshape(x.example_shape[0], -1)
         yield values.mean(axis=1), values.var(axis=1)

@@ -81,7 +81,9 @@ class DatasetReader:
     def __getstate__(self) -> dict[str, Any]:
         # A worker process needs the source files of the user's classes before it can unpickle the datasets.
         code = TransferredSources(self.code)
-        for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _walk_datasets(dataset)):
+        for kind in dict.fromkeys(
+            type(part) for dataset in self.datasets for part in _iterate_nested_datasets(dataset)
+        ):
             code.update(resolve_object(kind).collect_sources() if kind is not HuggingFaceRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
@@ -104,7 +106,7 @@ class DatasetReader:
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
         """Return the features of one example. The dataset's transforms apply in both training and evaluation."""
-        number, index = self._locate(row)
+        number, index = self._find_dataset_and_index(row)
         dataset = self.datasets[number]
         if self.uses_global_generators:
             seed_generators(key)
@@ -128,11 +130,11 @@ class DatasetReader:
 
     def describe_row(self, row: int) -> str:
         """Return the dataset's name and the item's index, as a prefix for error messages."""
-        number, index = self._locate(row)
+        number, index = self._find_dataset_and_index(row)
         which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
         return f"{self.source}: item {index}{which}"
 
-    def _locate(self, row: int) -> tuple[int, int]:
+    def _find_dataset_and_index(self, row: int) -> tuple[int, int]:
         number = bisect_right(self.starts, row) - 1
         return number, row - self.starts[number]
 
@@ -168,16 +170,18 @@ def index_datasets(
         if not len(value):
             raise InvalidPluginError(f"the Dataset {type(value).__name__} is empty")
         return (
-            _add_hub(reader, value, columns, client_column)
+            _add_huggingface_dataset(reader, value, columns, client_column)
             if is_huggingface_dataset(value)
-            else _add_items(reader, value, columns, client_column)
+            else _add_torch_dataset(reader, value, columns, client_column)
         )
 
     arrays = convert_dataset(replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT_ID_ARRAY)
     return replace(arrays, has_client_ids=arrays.has_client_ids or columns.client is not None), reader
 
 
-def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_column: str | None) -> dict[str, Array]:
+def _add_huggingface_dataset(
+    reader: DatasetReader, table: Any, columns: ColumnNames, client_column: str | None
+) -> dict[str, Array]:
     client = columns.client or client_column
     if reader.datasets and client not in table.column_names:  # A test split needs no client IDs.
         client = None
@@ -202,7 +206,7 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, client_col
     return arrays if client is None else arrays | {client_column or CLIENT_ID_ARRAY: np.asarray(read[client])}
 
 
-def _add_items(
+def _add_torch_dataset(
     reader: DatasetReader, dataset: Any, columns: ColumnNames, client_column: str | None
 ) -> dict[str, Array]:
     if columns != ColumnNames():
@@ -240,13 +244,13 @@ def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
     return None
 
 
-def _walk_datasets(dataset: Any) -> Iterator[Any]:
+def _iterate_nested_datasets(dataset: Any) -> Iterator[Any]:
     """Yield a dataset and the datasets that it wraps."""
     yield dataset
     attributes = getattr(dataset, "__dict__", {})
     for inner in (attributes.get("dataset"), *(many if isinstance(many := attributes.get("datasets"), list) else ())):
         if is_map_style_dataset(inner):
-            yield from _walk_datasets(inner)
+            yield from _iterate_nested_datasets(inner)
 
 
 def _are_targets_equal(actual: Array, expected: Array) -> bool:

@@ -55,7 +55,7 @@ class SeededClientData:
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return the examples at `positions` of some clients. Each example always gets the same random augmentation."""
-        examples, used_randomness = self._gather(clients, positions)
+        examples, used_randomness = self._call_rows_and_detect_draws(clients, positions)
         if not used_randomness:
             return examples
         x, y = _copy_examples(examples)
@@ -71,7 +71,7 @@ class SeededClientData:
         `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
         steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
         """
-        examples, used_randomness = self._gather(clients, positions.reshape(len(clients), -1))
+        examples, used_randomness = self._call_rows_and_detect_draws(clients, positions.reshape(len(clients), -1))
         if not used_randomness:
             return examples
         (x, y), width = _copy_examples(examples), positions.shape[2]
@@ -86,7 +86,7 @@ class SeededClientData:
     def _call_rows(self, clients: Integers, positions: Integers) -> Examples:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
-    def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
+    def _call_rows_and_detect_draws(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
         with seeding_global_generators(self._key, 0):
             before = get_generator_states()
@@ -108,7 +108,9 @@ class SeededClientData:
         try:
             with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
-                _, first, second = (_convert_to_bytes(self._gather(clients, positions)[0]) for _ in range(3))
+                _, first, second = (
+                    _convert_to_bytes(self._call_rows_and_detect_draws(clients, positions)[0]) for _ in range(3)
+                )
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error
         except _NoExamplesError as error:

@@ -219,7 +219,7 @@ def _generate_examples(
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
         means, models = _draw_client_models(config, seed, clients[part])
-        _fill_block(config, key, clients[part], positions[part], means, models, x[part], y[part])
+        _generate_block_in_place(config, key, clients[part], positions[part], means, models, x[part], y[part])
     return Examples(x, y)
 
 
@@ -240,7 +240,7 @@ def _draw_client_models(config: Synthetic, seed: int, clients: Ints) -> tuple[Fl
     return means, models.reshape(len(clients), config.dimension + 1, config.classes)
 
 
-def _fill_block(
+def _generate_block_in_place(
     config: Synthetic,
     key: int,
     clients: Ints,

@@ -96,7 +96,7 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
         if (
             wanted <= set(map(normalize_column_name, cells))
             and _count_filled_cells(cells) > 1
-            and _is_preamble(sample[:index], cells)
+            and _are_titles_or_comments(sample[:index], cells)
         ):
             header = _build_header(sample, index, cells, is_match=True)
             if header.regularity or not cells[0].startswith("#"):
@@ -118,7 +118,9 @@ def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> T
     data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
     start, first = next(data, rows[0])
     is_match = len(drop_trailing_empty_cells(first)) <= len(names) <= len(first)
-    return TableHeader(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
+    return TableHeader(
+        start, sample[start][0], tuple(names), is_match, _measure_full_row_fraction(sample[start:], len(names))
+    )
 
 
 def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_match: bool) -> TableHeader:
@@ -128,11 +130,11 @@ def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_
         sample[index][0],
         names,
         is_match,
-        _measure_regularity(sample[index + 1 :], len(drop_trailing_empty_cells(cells))),
+        _measure_full_row_fraction(sample[index + 1 :], len(drop_trailing_empty_cells(cells))),
     )
 
 
-def _measure_regularity(records: Sequence[Record], width: int) -> float:
+def _measure_full_row_fraction(records: Sequence[Record], width: int) -> float:
     rows = [cells for _, cells in records if not is_blank(cells)]
     return sum(len(drop_trailing_empty_cells(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
@@ -141,7 +143,7 @@ def _count_filled_cells(cells: list[str]) -> int:
     return sum(1 for cell in cells if cell.strip())
 
 
-def _is_preamble(above: Sequence[Record], header: list[str]) -> bool:
+def _are_titles_or_comments(above: Sequence[Record], header: list[str]) -> bool:
     """Return whether the rows above a possible header are titles and comments, so that skipping them loses no data."""
     uncommented = [cells for _, cells in above if is_blank(cells) or not cells[0].lstrip().startswith("#")]
     rows = [cells for cells in uncommented if not is_blank(cells)]

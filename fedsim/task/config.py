@@ -63,9 +63,9 @@ class LearningTask:
         for index, name in enumerate(self.metric_names):
             if name in self.metric_names[:index]:
                 yield f"metrics.{index}", f"the metric {name} is listed twice; remove the duplicate"
-        yield from self._check_combinations()
+        yield from self._find_metric_mismatches()
 
-    def _check_combinations(self) -> Iterator[tuple[str, str]]:
+    def _find_metric_mismatches(self) -> Iterator[tuple[str, str]]:
         for index, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.model_output_kind not in (*metric.supported_output_kinds, "any"):
                 actual, wanted = (
@@ -90,6 +90,6 @@ class LearningTask:
             for name in (loss.default_metric_names or choose_default_loss(targets).default_metric_names)
         )
         task = LearningTask(loss=loss, metrics=defaults if self.metrics is None else self.metrics)
-        for key, message in task._check_combinations():
+        for key, message in task._find_metric_mismatches():
             raise ScenarioError(f"task.{key}: {message}")
         return task

@@ -174,20 +174,22 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
     """Return a copy of a user's object with its tensors and modules on `device`. Without any, return the object."""
     import torch
 
-    def movable(owner: Any) -> list[str]:
+    def list_tensor_attributes(owner: Any) -> list[str]:
         attributes = getattr(owner, "__dict__", {})
         return [name for name, value in attributes.items() if isinstance(value, torch.Tensor | torch.nn.Module)]
 
-    def move(owner: Any) -> Any:
+    def move_tensors(owner: Any) -> Any:
         for part in owner.to(device).modules() if isinstance(owner, torch.nn.Module) else (owner,):
-            for name in movable(part):
+            for name in list_tensor_attributes(part):
                 value = vars(part)[name]
-                vars(part)[name] = value.to(device) if isinstance(value, torch.Tensor) else move(value)
+                vars(part)[name] = value.to(device) if isinstance(value, torch.Tensor) else move_tensors(value)
         return owner
 
-    if inspect.isroutine(user_object) or not (isinstance(user_object, torch.nn.Module) or movable(user_object)):
+    if inspect.isroutine(user_object) or not (
+        isinstance(user_object, torch.nn.Module) or list_tensor_attributes(user_object)
+    ):
         return user_object
-    return move(copy.deepcopy(user_object))
+    return move_tensors(copy.deepcopy(user_object))
 
 
 def _make_function_factory(
@@ -217,11 +219,11 @@ def _make_function_factory(
 def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
     """Return a cached property whose exceptions are reported with the user's file and line."""
 
-    def create(self: Any) -> Any:
+    def create_guarded(self: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):
             return make(self)
 
-    cached = cached_property(create)
+    cached = cached_property(create_guarded)
     cached.__set_name__(object, name)  # Python calls this only for properties in a class body
     return cached
 

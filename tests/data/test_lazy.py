@@ -308,7 +308,7 @@ class Work:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(module(x + torch.rand(5)), y).backward()
             optimizer.step()
-        return fedsim.Work(module)
+        return fedsim.LocalTrainingResult(module)
 """
 JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 

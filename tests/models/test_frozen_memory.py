@@ -56,7 +56,7 @@ class Overwrite:
         maps = [line.split() for line in open("/proc/self/maps") if "fedsim-frozen" in line]
         address = module.base.weight.data_ptr()
         inode = next(int(m[4]) for m in maps if int(m[0].split("-")[0], 16) <= address < int(m[0].split("-")[1], 16))
-        return fedsim.Work(module, {"found": found, "inode": inode})
+        return fedsim.LocalTrainingResult(module, {"found": found, "inode": inode})
 """
 SCENARIO = """
 name: case

@@ -59,8 +59,8 @@ class CifarDataset(DatasetConfig, ABC):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each missing or damaged data file."""
-        if self.path is None and not self._download.is_downloaded:
-            yield "dataset", f"{self._download.describe_missing_download()}; or set `path`"
+        if self.path is None and not self._download_source.is_downloaded:
+            yield "dataset", f"{self._download_source.describe_missing_download()}; or set `path`"
             return
         directory, files = self._find_files(folder)
         messages = list(check_files_exist(directory, files)) or check_file_integrity(
@@ -75,7 +75,7 @@ class CifarDataset(DatasetConfig, ABC):
 
     def read_arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
         """Return the images (examples, 3, 32, 32) and the labels of each CIFAR file. The test file comes last."""
-        return [self._read(path) for path in find_required_files(*self._find_files(folder))]
+        return [self._read_batch_file(path) for path in find_required_files(*self._find_files(folder))]
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
@@ -87,10 +87,10 @@ class CifarDataset(DatasetConfig, ABC):
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     @property
-    def _download(self) -> Source:
+    def _download_source(self) -> Source:
         return get_catalog()[f"cifar{self.num_classes}"]
 
-    def _read(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
+    def _read_batch_file(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Return the images and labels of a binary or pickled CIFAR file. Raise ScenarioError for invalid labels."""
         x, y = (
             _read_records(path, self.num_classes)
@@ -108,11 +108,11 @@ class CifarDataset(DatasetConfig, ABC):
     def _find_files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
         """Return the folder that holds the CIFAR files, and the expected file names. The test file comes last."""
         version, subfolder, names = "binary", _BINARY_FOLDERS[self.num_classes], _FILE_NAMES[self.num_classes]
-        root = self._download.folder if self.path is None else resolve_path(self.path, folder)
-        directory = _prefer_subfolder(root, subfolder)
+        root = self._download_source.folder if self.path is None else resolve_path(self.path, folder)
+        directory = _use_subfolder_if_present(root, subfolder)
         if not any((directory / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _prefer_subfolder(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
+            other = _use_subfolder_if_present(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
             if any((other / name).is_file() for name in pickled):
                 version, directory, names = "python", other, pickled
         return directory, {f"{name} of CIFAR-{self.num_classes} ({version} version)": [name] for name in names}
@@ -138,7 +138,7 @@ class Cifar(CifarDataset):
         return self.classes
 
 
-def _prefer_subfolder(directory: Path, inner: str) -> Path:
+def _use_subfolder_if_present(directory: Path, inner: str) -> Path:
     """Return the subfolder `inner` if it exists, otherwise the folder itself."""
     return directory / inner if (directory / inner).is_dir() else directory
 

@@ -58,7 +58,7 @@ class LabelSwap(PoolPartition):
             raise ScenarioError(f"data.partition.labels: {text}")
         label_maps = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without a client.
         for client in self.select_swapping_clients(clients, seed).tolist():
-            first, second = self.labels or self._draw_pair(client, classes, seed)
+            first, second = self.labels or self._draw_label_pair(client, classes, seed)
             label_maps[client, [first, second]] = second, first
         return label_maps[np.where(owners == NO_CLIENT, clients, owners), labels]
 
@@ -83,7 +83,7 @@ class LabelSwap(PoolPartition):
         if self.labels is not None and self.labels[0] == self.labels[1]:
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 
-    def _draw_pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
+    def _draw_label_pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
         """Draw a client's pair of different labels uniformly at random."""
         first, second = create_generator(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
         return first, second

@@ -29,6 +29,6 @@ def read_cifar_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt
     data, labels = entries.get("data"), entries.get(label)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1:] != (3 * 32 * 32,):
         raise ScenarioError(f"data.path: {path}: needs a uint8 array `data` (n, 3072); it holds {sorted(entries)}")
-    if not isinstance(labels, list) or len(labels) != len(data) or not all(type(one) is int for one in labels):
+    if not isinstance(labels, list) or len(labels) != len(data) or not all(type(number) is int for number in labels):
         raise ScenarioError(f"data.path: {path}: the entry `{label}` must be a list of {len(data)} integer labels")
     return data.reshape(-1, 3, 32, 32), np.array(labels, np.int64)

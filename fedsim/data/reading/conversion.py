@@ -112,7 +112,7 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
             return _convert_to_arrays(
                 tables[0] if len(data) == 2 else tuple(tables), replace(columns, label=TARGET_COLUMN)
             )
-        if len(data) in (2, 4) and all(map(_is_arrays, data)):
+        if len(data) in (2, 4) and all(map(_is_array_or_list, data)):
             return DatasetArrays(
                 {name: _convert_to_array(name, part) for name, part in zip(TUPLE_ARRAY_NAMES, data, strict=False)}
             )
@@ -135,7 +135,7 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
             )
         )
     if is_dataframe(data):
-        return _convert_frame(data, columns)
+        return _convert_dataframe_examples(data, columns)
     if is_huggingface_dataset(data):
         return _convert_hub_dataset(data, columns)
     if is_map_style_dataset(data):
@@ -147,12 +147,12 @@ def _is_example_set(part: Any) -> bool:
     """Return whether an element of a tuple is a whole dataset, as opposed to an array of features or targets."""
     if isinstance(part, list):
         return bool(part) and all(
-            any(map(_is_arrays, one)) if isinstance(one, tuple) else _is_example_set(one) for one in part
+            any(map(_is_array_or_list, entry)) if isinstance(entry, tuple) else _is_example_set(entry) for entry in part
         )
     return isinstance(part, tuple | Mapping) or is_dataset(part)
 
 
-def _is_arrays(value: Any) -> bool:
+def _is_array_or_list(value: Any) -> bool:
     return is_array(value) or isinstance(value, list)
 
 
@@ -204,10 +204,13 @@ def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> Da
 def _convert_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
     if not isinstance(data, list | tuple):
         raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(data).__name__}")
-    return tuple(_convert_split(f"test[{index}]", _convert_to_arrays(part, columns)) for index, part in enumerate(data))
+    return tuple(
+        _extract_features_and_targets(f"test[{index}]", _convert_to_arrays(part, columns))
+        for index, part in enumerate(data)
+    )
 
 
-def _convert_split(name: str, part: DatasetArrays) -> Part:
+def _extract_features_and_targets(name: str, part: DatasetArrays) -> Part:
     _reject_unknown_names(part.arrays)
     lacking = [key for key in ("x", "y") if key not in part.arrays]
     if lacking:
@@ -235,7 +238,7 @@ def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> DatasetAr
             raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
     datasets = [_convert_to_arrays(entry, replace(columns, client=None)) for entry in data]
     datasets = [_reorder_columns(f"client {client}", entry, datasets[0]) for client, entry in enumerate(datasets)]
-    parts = [_convert_split(f"client {client}", entry) for client, entry in enumerate(datasets)]
+    parts = [_extract_features_and_targets(f"client {client}", entry) for client, entry in enumerate(datasets)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
             raise InvalidPluginError(f"client {client} has no examples; leave it out of the list")
@@ -248,7 +251,7 @@ def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> DatasetAr
             for a in (o.arrays for o in datasets)
         ]
         tests = tuple(
-            empty if entry is None else _convert_split(f"client {k}", DatasetArrays(entry))
+            empty if entry is None else _extract_features_and_targets(f"client {k}", DatasetArrays(entry))
             for k, entry in enumerate(test_arrays)
         )
     arrays = {
@@ -299,7 +302,7 @@ def _add_target_column(x: Any, y: Any) -> Any:
     return x.assign(**{TARGET_COLUMN: targets})
 
 
-def _convert_frame(data: Any, columns: ColumnNames) -> DatasetArrays:
+def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = resolve_columns(columns, list(data.columns), "a frame")
     arrays, numbers, names = convert_dataframe(data, columns, "the frame", lambda row: f"row {row}", "dataset")

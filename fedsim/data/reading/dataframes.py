@@ -94,12 +94,12 @@ def _select_features(
     for name in text_columns:
         row, value, share = _find_first_text_cell(frame[name])
         if share == 0 and not any(isinstance(cell, str) for cell in frame[name]) and frame[name].notna().any():
-            _reject_missing(frame[name], source, describe_row, default_key)  # booleans with missing values
+            _reject_missing_values(frame[name], source, describe_row, default_key)  # booleans with missing values
         elif 0 < share < 0.5 and str(value).strip():
             text = f"the column {name!r} of {source} mixes numbers and text; the first text is in {describe_row(row)}"
             raise ScenarioError(f"data.{default_key}: {text}: {value!r}; correct it, or list `features` without it")
         else:
-            _reject_formatted(frame[name], source, describe_row, default_key, _WITH_UNIT)
+            _reject_numbers_written_as_text(frame[name], source, describe_row, default_key, _WITH_UNIT)
     if not names:
         raise ScenarioError(f"data.features: {source} has no column of numbers besides {columns.label}")
     for index, name in enumerate(names):
@@ -108,16 +108,16 @@ def _select_features(
             row, value, _ = _find_first_text_cell(frame[name])
             text = f"the column {name!r} of {source} holds text, first {value!r} in {describe_row(row)}"
             raise ScenarioError(f"data.{key}: {text}")
-        _reject_missing(frame[name], source, describe_row, key)
+        _reject_missing_values(frame[name], source, describe_row, key)
         if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_stored_input():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
-        _warn_dropped(source, dropped)
+        _warn_about_dropped_columns(source, dropped)
     return names
 
 
 @lru_cache(maxsize=1)  # A list of frames, one per client, gives one warning.
-def _warn_dropped(source: str, names: tuple[str, ...]) -> None:
+def _warn_about_dropped_columns(source: str, names: tuple[str, ...]) -> None:
     advice = "encode them with pandas.get_dummies, or list `features`"
     log.warning(
         "warning: these columns of %s are not numeric and are not used: %s; %s", source, ", ".join(names), advice
@@ -126,15 +126,17 @@ def _warn_dropped(source: str, names: tuple[str, ...]) -> None:
 
 def _read_targets(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> tuple[Any, bool]:
     """Return a DataFrame's label column as an array, and whether it holds regression targets."""
-    _reject_missing(column, source, describe_row, "label")
+    _reject_missing_values(column, source, describe_row, "label")
     if is_numeric(column):
         return column.to_numpy(), column.dtype.kind == "f"
-    _reject_formatted(column, source, describe_row, "label")  # Units are allowed here, because "50%" can be a class.
+    _reject_numbers_written_as_text(
+        column, source, describe_row, "label"
+    )  # Units are allowed here, because "50%" can be a class.
     return column.astype(str).to_numpy(str), False
 
 
 def _read_client_ids(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> Any:
-    _reject_missing(column, source, describe_row, "client")
+    _reject_missing_values(column, source, describe_row, "client")
     if not is_numeric(column):
         return column.astype(str).to_numpy(str)
     values = column.to_numpy()
@@ -148,14 +150,14 @@ def is_numeric(column: pd.Series[Any]) -> bool:
     return bool(is_numeric_dtype(column.dtype)) and column.dtype.kind != "c"
 
 
-def _reject_missing(column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str) -> None:
+def _reject_missing_values(column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str) -> None:
     missing = np.flatnonzero(column.isna().to_numpy())
     if len(missing):
         text = f"has {len(missing)} missing values, the first in {describe_row(int(missing[0]))}"
         raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}; fill them or drop the column")
 
 
-def _reject_formatted(
+def _reject_numbers_written_as_text(
     column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str, *more: Any
 ) -> None:
     """Raise ScenarioError if a column mostly holds numbers as text, such as "1,501", or matches the patterns `more`."""

@@ -44,12 +44,12 @@ def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields 
         parts.append((inputs, targets))
         return inputs, targets
 
-    _convert_parts(data, columns, collect)
+    _convert_nested_inputs(data, columns, collect)
     if not parts:
         return data, None
     packed, fields = pack_and_pad_inputs(parts)
     remaining = iter(packed)
-    return _convert_parts(data, columns, lambda inputs, targets: next(remaining)), fields
+    return _convert_nested_inputs(data, columns, lambda inputs, targets: next(remaining)), fields
 
 
 def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
@@ -71,8 +71,10 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
     rows = {name: [_read_rows(name, inputs[name]) for inputs, _ in parts] for name in names}
     if ATTENTION_MASK not in rows and len(set(_find_lengths(rows.get("input_ids", ())))) > 1:
         rows[ATTENTION_MASK] = [[np.ones(len(row), np.int64) for row in part] for part in rows["input_ids"]]
-    arrays = {name: _pad_parts(name, per_part, pad_id if name == "input_ids" else 0) for name, per_part in rows.items()}
-    targets = _pad_parts("y", [_read_rows("y", y, text=True) for _, y in parts], IGNORE_INDEX)
+    arrays = {
+        name: _pad_sequences(name, per_part, pad_id if name == "input_ids" else 0) for name, per_part in rows.items()
+    }
+    targets = _pad_sequences("y", [_read_rows("y", y, text=True) for _, y in parts], IGNORE_INDEX)
     for name, per_part in arrays.items():
         for array, y in zip(per_part, targets, strict=True):
             if len(array) != len(y):
@@ -100,20 +102,24 @@ def is_dict_of_inputs(value: Any) -> bool:
     return isinstance(value, Mapping) and bool(value) and not {"x", "train", "dataset"} & {*value}
 
 
-def _convert_parts(data: Any, columns: ColumnNames, convert: Convert) -> Any:
+def _convert_nested_inputs(data: Any, columns: ColumnNames, convert: Convert) -> Any:
     """Return a copy of nested user data with `convert` applied to each pair of an input dict and its targets."""
     if isinstance(data, list):
-        return [_convert_parts(part, columns, convert) for part in data]
+        return [_convert_nested_inputs(part, columns, convert) for part in data]
     if isinstance(data, tuple):
         if len(data) in (2, 4) and all(map(is_dict_of_inputs, data[::2])) and not _is_tokenized(data[1], columns):
             return tuple(value for x, y in zip(data[::2], data[1::2], strict=True) for value in convert(x, y))
-        return tuple(_convert_parts(part, columns, convert) if _holds_parts(part) else part for part in data)
+        return tuple(
+            _convert_nested_inputs(part, columns, convert) if _may_contain_examples(part) else part for part in data
+        )
     if _is_tokenized(data, columns):
-        return _convert_tokenized(data, columns, convert)
+        return _convert_tokenized_dataset(data, columns, convert)
     if not isinstance(data, Mapping):
         return data
     result = {
-        key: _convert_parts(value, columns, convert) if key in ("train", "test") and _holds_parts(value) else value
+        key: _convert_nested_inputs(value, columns, convert)
+        if key in ("train", "test") and _may_contain_examples(value)
+        else value
         for key, value in data.items()
     }
     for x, y in (("x", "y"), ("x_test", "y_test")):
@@ -122,10 +128,10 @@ def _convert_parts(data: Any, columns: ColumnNames, convert: Convert) -> Any:
     return result
 
 
-def _holds_parts(value: Any) -> bool:
+def _may_contain_examples(value: Any) -> bool:
     """Return whether a value may hold examples. A list of numbers is an array, and too long to walk through."""
     if isinstance(value, list):
-        return bool(value) and _holds_parts(value[0])
+        return bool(value) and _may_contain_examples(value[0])
     return isinstance(value, tuple | Mapping) or is_huggingface_dataset(value)
 
 
@@ -144,7 +150,7 @@ def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
     return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(_find_label(value, columns))
 
 
-def _convert_tokenized(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
+def _convert_tokenized_dataset(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
     available = _list_columns(table)
     names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in available]
     client = columns.client or (None if is_huggingface_dataset(table) else CLIENT_ID_ARRAY)
@@ -176,7 +182,7 @@ def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 
-def _pad_parts(name: str, parts: Sequence[Array | list[Array]], fill: int) -> list[Array]:
+def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -> list[Array]:
     """Pad all sequences in several sets of examples with `fill`, to the length of the longest sequence."""
     if not all(len(part) for part in parts):
         raise InvalidPluginError(f"{name} has no rows")

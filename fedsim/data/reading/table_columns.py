@@ -186,7 +186,7 @@ class TableParser:
             cells = main.cells(index)
             for file in others:
                 cells = cells + file.cells(find_column(file, main.names[index], "test_path"))
-            texts, values = _index_texts([cell if cell.strip() else "" for cell in cells], np.arange(len(cells)))
+            texts, values = _encode_categories([cell if cell.strip() else "" for cell in cells], np.arange(len(cells)))
             features.append(FeatureColumn(main.names[index], values, texts))
         return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
@@ -251,13 +251,15 @@ class TableParser:
             if self.features is None or not has_few_values(len(texts), len(codes)):
                 raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
             self._warnings.append(("features", f"the column {column.name!r} is one-hot encoded; it {problem}"))
-        categories, values = _index_texts(["" if text == "?" else text for text in texts], codes)
+        categories, values = _encode_categories(["" if text == "?" else text for text in texts], codes)
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
         if is_nearly_unique(len(categories), len(codes)):
-            self._warn_row_id(column.name)
-        self._warn_spellings("features", f"values of the column {column.name!r}", categories, "correct the file")
+            self._warn_about_row_id(column.name)
+        self._warn_about_similar_spellings(
+            "features", f"values of the column {column.name!r}", categories, "correct the file"
+        )
         return FeatureColumn(column.name, values.astype(np.float32), categories)
 
     def _parse_numeric_feature(self, column: Column, key: str) -> FeatureColumn:
@@ -274,10 +276,10 @@ class TableParser:
         if find_imprecise_columns(present) and not is_stored_input():
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
         if _is_row_id(column.name, column.values[: self.files[0].num_rows]):
-            self._warn_row_id(column.name)
+            self._warn_about_row_id(column.name)
         return FeatureColumn(column.name, values)
 
-    def _warn_row_id(self, name: str) -> None:
+    def _warn_about_row_id(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
     def _parse_label(self, column: Column) -> LabelColumn:
@@ -299,7 +301,7 @@ class TableParser:
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():
             return LabelColumn(column.name, numbers[codes], None, bool(has_decimals.any()))
-        classes, values = _index_texts(texts, codes)
+        classes, values = _encode_categories(texts, codes)
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
             cell = _format_example_cell(column, row)
@@ -315,7 +317,7 @@ class TableParser:
             if placeholder in classes:
                 advice = f"`rename_labels: {{{placeholder!r}: ''}}` makes it a missing value"
                 self._warnings.append(("label", f"{placeholder!r} is a class; {advice}"))
-        self._warn_spellings("label", "labels", classes, "`data.rename_labels` merges them")
+        self._warn_about_similar_spellings("label", "labels", classes, "`data.rename_labels` merges them")
         return LabelColumn(column.name, values, classes)
 
     def _parse_client_ids(self, column: Column) -> LabelColumn:
@@ -324,8 +326,8 @@ class TableParser:
         numbers = column.values[np.unique(codes, return_index=True)[1]]
         present = numbers[~np.isnan(numbers)]
         if column.is_text.any() or not len(present):
-            names, values = _index_texts(texts, codes)
-            self._warn_spellings("client", "client ids", names, "correct the file")
+            names, values = _encode_categories(texts, codes)
+            self._warn_about_similar_spellings("client", "client ids", names, "correct the file")
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = [
@@ -334,10 +336,10 @@ class TableParser:
         ]
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
         order = {client_id: (rank, len(client_id), client_id) for client_id, rank in zip(ids, ranks, strict=True)}
-        names, values = _index_texts(ids, codes, order)
+        names, values = _encode_categories(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
-    def _warn_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
+    def _warn_about_similar_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
         groups = defaultdict(list)
         for text in texts:
             groups[unicodedata.normalize("NFKC", text).casefold().removesuffix(".")].append(text)
@@ -424,12 +426,12 @@ def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
     return list(map(normalize_text, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
 
 
-def _index_texts(
+def _encode_categories(
     texts: Sequence[str], codes: Ints, order: Mapping[str, Any] | None = None
 ) -> tuple[tuple[str, ...], Vector]:
     """Encode texts as categories: return the sorted distinct texts and each row's index. Empty text becomes NaN.
 
-    >>> _index_texts(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
+    >>> _encode_categories(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
     (('a', 'b'), array([ 1., nan,  0.,  1.]))
     """
     names = sorted(set(texts) - {""}, key=str if order is None else order.__getitem__)

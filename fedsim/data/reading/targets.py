@@ -119,11 +119,11 @@ def convert_to_regression(data: Partitioned) -> Partitioned:
         )
     values = originals.astype(np.float32)
 
-    def restore(labels: Array) -> TargetArray:
+    def restore_original_values(labels: Array) -> TargetArray:
         return labels.astype(np.float32) if data.has_masked_targets else values[labels]
 
-    y = restore(data.y)
-    test = None if data.test is None else Examples(data.test.x, restore(data.test.y))
+    y = restore_original_values(data.y)
+    test = None if data.test is None else Examples(data.test.x, restore_original_values(data.test.y))
     for array in (y, *(() if test is None else (test.y,))):
         array.setflags(write=False)
     return replace(data, y=y, test=test, num_classes=0, values=None, has_masked_targets=False)

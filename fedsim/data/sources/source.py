@@ -87,9 +87,9 @@ class Source:
     def has_valid_checksums(self) -> bool:
         """Return whether all of the dataset's files are in the download cache and have the right checksums."""
         with suppress(OSError, ValueError, AttributeError):
-            if _has_files(self.folder, json.loads((self.folder / MANIFEST).read_text())):
+            if _has_files_with_checksums(self.folder, json.loads((self.folder / MANIFEST).read_text())):
                 return self.is_downloaded
-        return _has_files(self.folder, self._get_package_checksums())
+        return _has_files_with_checksums(self.folder, self._get_package_checksums())
 
     def download_to_cache(self, archive: Path | None = None, source: str | None = None) -> bool:
         """Download the dataset into the cache. An intact copy is never replaced, so its content hash does not change.
@@ -117,7 +117,7 @@ class Source:
                 if archive is not None:
                     self._import_local_files(archive, new)
                 elif source == "publisher":
-                    self._download(staging / _DOWNLOADS_FOLDER, new)
+                    self._download_from_publisher(staging / _DOWNLOADS_FOLDER, new)
                 else:
                     self._fetch_package(staging / _PACKAGE_FOLDER, new)
                 if not intact:
@@ -173,13 +173,13 @@ class Source:
         finally:
             os.close(descriptor)
 
-    def _download(self, folder: Path, into: Path) -> None:
+    def _download_from_publisher(self, folder: Path, into: Path) -> None:
         try:
             files = [download.fetch(folder) for download in self.downloads]
         except ScenarioError as error:
             other = ", or use --source packages" if self.command else ""
             raise ScenarioError(f"{error}; download the files elsewhere and pass them with --from{other}") from error
-        _unpack_official(self.downloads, files, into)
+        _unpack_publisher_files(self.downloads, files, into)
 
     def _fetch_package(self, folder: Path, into: Path) -> None:
         if not self.command:
@@ -222,10 +222,12 @@ class Source:
             if matching is None:
                 names = " or ".join(download.name for download in archives)
                 raise ScenarioError(f"{path} does not have the checksum of {names}; download it again")
-            _unpack_official([matching], [path], into)
+            _unpack_publisher_files([matching], [path], into)
 
     def _import_folder(self, folder: Path, into: Path) -> None:
-        if _has_files(folder, self._get_package_checksums()):  # For example, the folder is a copy of another cache.
+        if _has_files_with_checksums(
+            folder, self._get_package_checksums()
+        ):  # For example, the folder is a copy of another cache.
             for name in self.files:
                 shutil.copyfile(folder / name, into / name)
             return
@@ -235,7 +237,7 @@ class Source:
                 for download, file in zip(file_set, files, strict=True):
                     if not download.has_valid_checksum(file):
                         raise ScenarioError(f"{file} has the wrong checksum; download it again")
-                _unpack_official(file_set, files, into)
+                _unpack_publisher_files(file_set, files, into)
                 return
         lacking = [download.name for download in self.downloads if not (folder / download.name).is_file()]
         raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.package_name}'}")
@@ -249,7 +251,7 @@ def get_cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
 
 
-def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into: Path) -> None:
+def _unpack_publisher_files(downloads: Sequence[Download], files: Sequence[Path], into: Path) -> None:
     """Unpack verified downloads, and record the checksums of the unpacked files so that they can be checked later."""
     for download, file in zip(downloads, files, strict=True):
         download.unpack(file, into)
@@ -257,7 +259,7 @@ def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into:
     (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 
-def _has_files(folder: Path, checksums: Mapping[str, str]) -> bool:
+def _has_files_with_checksums(folder: Path, checksums: Mapping[str, str]) -> bool:
     """Return whether a folder holds all the listed files with their SHA-256 checksums. An empty list gives False."""
     return bool(checksums) and all(
         (folder / name).is_file() and compute_checksum(folder / name) == sha256 for name, sha256 in checksums.items()

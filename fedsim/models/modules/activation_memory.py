@@ -23,14 +23,14 @@ def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
     >>> measure_forward_bytes(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
     1200
     """
-    with torch.no_grad(), _LargestActivation(x) as recorder:
+    with torch.no_grad(), _ActivationSizeRecorder(x) as recorder:
         output = module(x)
     # TorchScript hides its operations, so the output is counted separately.
     largest: int = max(recorder.largest, *map(_count_bytes, _find_tensors([x, output])))
     return LIVE_TENSORS * -(-largest // len(x))
 
 
-class _LargestActivation(TorchFunctionMode):
+class _ActivationSizeRecorder(TorchFunctionMode):
     """Records the size of the largest tensor that depends on the input. Other tensors do not grow with the batch."""
 
     def __init__(self, x: Tensor) -> None:

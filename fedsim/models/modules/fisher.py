@@ -24,19 +24,19 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
     processed in chunks whose size depends only on the module.
     """
 
-    def scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:
+    def compute_scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:
         values = loss.compute_fisher_scores(call_with_parameters(module, parameters, example.unsqueeze(0)))
         assert values is not None, "scenario validation rejects a loss without Fisher scores"
         return values.reshape(-1)
 
     if x.is_cuda and any(isinstance(chunk_size, nn.RNNBase) for chunk_size in module.modules()):
-        return _compute_by_autograd(scores, weights, x)
+        return _compute_by_autograd(compute_scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
-    rows = scores(weights, x[0]).numel()
+    rows = compute_scores(weights, x[0]).numel()
     chunk_size = max(
         1, CHUNK_ELEMENTS // (size * rows)
     )  # The chunk size affects rounding, so only the module decides it.
-    compute_jacobians = vmap(jacrev(scores), in_dims=(None, 0))
+    compute_jacobians = vmap(jacrev(compute_scores), in_dims=(None, 0))
     total = torch.zeros(size, dtype=torch.float64, device=x.device)
     for first in range(0, len(x), chunk_size):
         try:
@@ -44,13 +44,13 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
         except torch.OutOfMemoryError:
             raise
         except RuntimeError:  # torch.func cannot transform this module
-            return _compute_by_autograd(scores, weights, x)
+            return _compute_by_autograd(compute_scores, weights, x)
         total += torch.cat([jacobians[name].square().sum((0, 1)).flatten() for name in weights]).double()
     return total
 
 
 def _compute_by_autograd(
-    scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
+    compute_scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
 ) -> Tensor:
     """Compute the diagonal Fisher information with one backward pass for each example and model output.
 
@@ -63,7 +63,7 @@ def _compute_by_autograd(
     try:
         with torch.enable_grad():
             for example in x:
-                for score in scores(leaves, example):
+                for score in compute_scores(leaves, example):
                     parts = torch.autograd.grad(score, [*leaves.values()], retain_graph=True, materialize_grads=True)
                     total += torch.cat([part.flatten() for part in parts]).square()
     finally:

@@ -28,13 +28,13 @@ def count_forward_flops(module: nn.Module, input_shape: tuple[int, ...], *, toke
     """
     total = 0.0
 
-    def count(layer: nn.Module, _: object, output: object) -> None:
+    def add_layer_flops(layer: nn.Module, _: object, output: object) -> None:
         nonlocal total
         weight = getattr(layer, "weight", None)
         if isinstance(weight, Tensor) and weight.dim() > 1 and isinstance(output, Tensor):
             total += 2.0 * weight.numel() * (output.numel() // weight.shape[0])  # One multiply and one add.
 
-    hooks = [layer.register_forward_hook(count) for layer in module.modules()]
+    hooks = [layer.register_forward_hook(add_layer_flops) for layer in module.modules()]
     try:
         with torch.no_grad():
             module(torch.zeros((1, *input_shape), dtype=torch.int64 if tokens else torch.float32))

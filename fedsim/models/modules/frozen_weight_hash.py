@@ -37,7 +37,7 @@ def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple
         relative = value.dtype not in DIRECTLY_STORED_DTYPES and not name.endswith("num_batches_tracked")
         if relative or name not in layout.buffers.names:
             yield name, value
-    seen: dict[int, object] = {id(one): one for one in (*module.modules(), *module.parameters(), *module.buffers())}
+    seen: dict[int, object] = {id(item): item for item in (*module.modules(), *module.parameters(), *module.buffers())}
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():
             if key not in BUILTIN_MODULE_ATTRIBUTES:

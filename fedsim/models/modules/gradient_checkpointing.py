@@ -43,14 +43,14 @@ def _enable_in_blocks(module: Any) -> bool:
         return False
     is_container, has_blocks = isinstance(module, nn.ModuleList | nn.Sequential), False
     for child in module.children():
-        if is_container and _is_block(child):
+        if is_container and _is_checkpointable_block(child):
             child.forward, has_blocks = MethodType(_forward_with_checkpoint, child), True
         else:
             has_blocks |= _enable_in_blocks(child)
     return has_blocks
 
 
-def _is_block(part: nn.Module) -> bool:
+def _is_checkpointable_block(part: nn.Module) -> bool:
     """Return whether a layer can be checkpointed as one block: it has parameters and uses its class's `forward`."""
     is_container = isinstance(part, nn.ModuleList | nn.ModuleDict | torch.jit.ScriptModule)
     has_own_blocks = getattr(part, "supports_gradient_checkpointing", False)

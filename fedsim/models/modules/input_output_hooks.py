@@ -34,7 +34,9 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> Non
         return
     original = getattr(module, "_orig_mod", module)  # torch.compile hides the signature and the class.
     if fields is not None:
-        module.register_forward_pre_hook(_UnpackFields(fields, _choose_keywords(original, fields)), with_kwargs=True)
+        module.register_forward_pre_hook(
+            _UnpackInputsHook(fields, _choose_keyword_inputs(original, fields)), with_kwargs=True
+        )
     if type(original) is nn.Sequential or not type(original).__module__.startswith("torch."):
         module.register_forward_hook(_extract_logits, with_kwargs=True)
 
@@ -61,11 +63,13 @@ def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
 
 def has_dynamic_padding(module: nn.Module) -> bool:
     """Return whether a module trims padding per batch, so that its sequence length varies between batches."""
-    return any(isinstance(hook, _UnpackFields) and hook.fields.padded for hook in module._forward_pre_hooks.values())
+    return any(
+        isinstance(hook, _UnpackInputsHook) and hook.fields.padded for hook in module._forward_pre_hooks.values()
+    )
 
 
 @dataclass(frozen=True)
-class _UnpackFields:
+class _UnpackInputsHook:
     """A forward pre-hook that unpacks dict inputs. It passes `keywords` by name, or the whole dict if that is None."""
 
     fields: InputFields
@@ -80,7 +84,7 @@ class _UnpackFields:
         return (), {name: tensors[name] for name in self.keywords} | kwargs
 
 
-def _choose_keywords(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
+def _choose_keyword_inputs(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
     """Return the names of the inputs that a module's `forward` takes as keywords, or None if it takes one dict."""
     parameters = inspect.signature(module.forward).parameters.values()
     named = [

@@ -37,10 +37,10 @@ def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     traced_ids = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
     if traced_ids != [id(value) for value in module.parameters() if value.requires_grad]:
         return False  # The order differs, a layer is used twice, or some parameters are frozen.
-    return all(_matches_layers(module, layers, part) for part in (x, x[:1]))
+    return all(_equals_traced_layers(module, layers, part) for part in (x, x[:1]))
 
 
-def _matches_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
+def _equals_traced_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
     originals = [value for layer in layers for value in (layer.weight, layer.bias)]
     copies = [value.detach().requires_grad_() for value in originals]  # The same values without their hooks.
     h = x.flatten(1)

@@ -62,7 +62,7 @@ def share_frozen_parameters(
     >>> first.weight.data_ptr() == second.weight.data_ptr()
     True
     """
-    frozen = _find_shareable(module)
+    frozen = _find_shareable_parameters(module)
     if sum(value.nbytes for value in frozen.values()) < MIN_SHARED_MODEL_BYTES:
         return {}
     try:
@@ -123,7 +123,7 @@ class SharedMemorySegment:
         weakref.finalize(self, marker.unlink, missing_ok=True)
 
 
-def _find_shareable(module: nn.Module) -> dict[str, Tensor]:
+def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
     """Return the large, plain frozen parameters that are not views of a trainable parameter or of a buffer."""
     changing = (*(value for value in module.parameters() if value.requires_grad), *module.buffers())
     storages = {value.untyped_storage().data_ptr() for value in changing if value.layout == torch.strided}

@@ -131,7 +131,7 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
             weight.data = weight.data.clone()
     if model.head == "image_classification":
         channels = getattr(config, "num_channels", 3)
-        module.register_forward_pre_hook(_ProcessImages(load_image_processor(model), channels, module.dtype))
+        module.register_forward_pre_hook(_ImageProcessorHook(load_image_processor(model), channels, module.dtype))
     loaded: nn.Module = module
     return loaded
 
@@ -206,7 +206,7 @@ def _cast_to_float32(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ..
 
 
 @dataclass(frozen=True)
-class _ProcessImages:
+class _ImageProcessorHook:
     """A forward pre-hook that passes a batch of images with values in [0, 1] through the model's image processor."""
 
     processor: BaseImageProcessor
