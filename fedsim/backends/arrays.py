@@ -15,7 +15,7 @@ _NUMPY = str(SType.NUMPY)
 
 
 @cache
-def _dtype_name(dtype: np.dtype[Any]) -> str:
+def _get_dtype_name(dtype: np.dtype[Any]) -> str:
     """Return a dtype's name as Flower writes it. It is cached because `str(dtype)` takes microseconds."""
     return str(dtype)
 
@@ -29,7 +29,7 @@ class ArrayView(Array):
 
     def __init__(self, values: npt.NDArray[Any]) -> None:
         # Skip the base class's constructor, which requires the bytes.
-        self.__dict__.update(dtype=_dtype_name(values.dtype), shape=values.shape, stype=_NUMPY, _values=values)
+        self.__dict__.update(dtype=_get_dtype_name(values.dtype), shape=values.shape, stype=_NUMPY, _values=values)
 
     @property
     def data(self) -> bytes:  # type: ignore[override]  # the base class stores what is computed here

@@ -62,13 +62,15 @@ class GossipHost:
         received = {node: publication for publications in published for node, publication in publications.items()}
         replies, publications = [], {}
         for node, content in sorted(calls, key=lambda call: call[0]):
-            reply, publication = self._handle(self.nodes[node], content, received)
+            reply, publication = self._handle_message(self.nodes[node], content, received)
             replies.append(reply)
             if publication is not None:
                 publications[node] = publication
         return replies, perf_counter() - began, publications
 
-    def _handle(self, node: GossipNode, content: RecordDict, received: PublishedModels) -> tuple[RecordDict, Any]:
+    def _handle_message(
+        self, node: GossipNode, content: RecordDict, received: PublishedModels
+    ) -> tuple[RecordDict, Any]:
         action, request, arrays = decode_action(content)
         values: dict[str, Any] = {}
         vectors: Mapping[str, np.ndarray[Any, Any]] = {}

@@ -94,7 +94,8 @@ class Host:
     """Trains the clients of one process. The clients are divided into nodes (fixed groups), which share one trainer."""
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.set_reproducible_numerics()  # MKL fixes its code path at the first matrix product, so this must come first.
+        # MKL fixes its code path at the first matrix product, so this must come first.
+        numerics.set_reproducible_numerics()
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
@@ -113,7 +114,7 @@ class Host:
             index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
-                self.create_memories(index) | self._create_last_seen(index),
+                self.create_memories(index) | self._create_last_trained_store(index),
                 plan.faults,
                 plan.work.timeout_s,
                 hooks=plan.client_hooks,
@@ -144,7 +145,7 @@ class Host:
         # States are always float32: rounding a model in every round would change what the client learns.
         return self.trainer.with_memory(Memory(self.trainer.personal_state_size, path=path, device=self.device))
 
-    def _create_last_seen(self, node: int) -> dict[str, Memory]:
+    def _create_last_trained_store(self, node: int) -> dict[str, Memory]:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
         size = self.trainer.layout.total_size
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}

@@ -56,7 +56,7 @@ class SharedMemory:
         """Overwrite the shared memory segment with the given arrays, and return their locations."""
         # The offset of each array, followed by the total size.
         *offsets, size = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
-        self._reserve(size)
+        self._ensure_capacity(size)
         assert self._memory is not None
         capacity, locations = len(self._memory), []
         for array, first in zip(arrays, offsets, strict=True):
@@ -74,7 +74,7 @@ class SharedMemory:
             os.close(self._file)
             self._memory = None
 
-    def _reserve(self, size: int) -> None:
+    def _ensure_capacity(self, size: int) -> None:
         # The segment never shrinks, because readers would have to map it again.
         if self._memory is not None and size <= len(self._memory):
             return

@@ -30,8 +30,8 @@ class ClientScores:
     clients : (M,) the clients' ids.
     values : for each evaluated kind of model (`client`, `personal` or `last_seen`), the metric's values (M,).
     included : for each kind of model, a mask (M,) of the clients that are included in its statistics.
-    rounds_absent : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client that
-        never took part.
+    rounds_absent : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client
+        that never took part.
     probabilities : (M,) the participation probabilities, or None if they are unknown or all equal.
     """
 

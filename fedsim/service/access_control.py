@@ -16,7 +16,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fedsim.service.json_limits import JsonTokenCounter, TooManyError
+from fedsim.service.json_limits import JsonTokenCounter, BodyTooComplexError
 from fedsim.store.ownership import ANONYMOUS_SENDER, hash_token
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
@@ -113,7 +113,7 @@ def _read_cookie(headers: Headers) -> str:
     return "" if cookie is None else cookie.value
 
 
-class _RefusedError(Exception):
+class _RequestRejectedError(Exception):
     """Raised to stop reading the body of a rejected request."""
 
 
@@ -170,10 +170,10 @@ class AccessMiddleware:
             received_bytes += len(body)  # content-length may be missing, or wrong
             refusal = _build_too_large_response(limit) if received_bytes > limit else _check_body_chunk(counter, body)
             if refusal is not None:
-                raise _RefusedError
+                raise _RequestRejectedError
             return message
 
-        with suppress(_RefusedError):
+        with suppress(_RequestRejectedError):
             await self._app(scope, receive_with_limits, send_with_headers)
         if refusal is not None and not response_started:
             error_response, refusal = (
@@ -251,7 +251,7 @@ def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | Non
     """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
     try:
         counter.count_chunk(chunk)
-    except TooManyError as error:
+    except BodyTooComplexError as error:
         return _build_error_response(413, str(error))
     except ValueError as error:
         return _build_error_response(400, str(error))

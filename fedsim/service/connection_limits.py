@@ -36,7 +36,7 @@ class TimeoutProtocol(H11Protocol):
         super().connection_made(transport)
         self._await_request()
         connections = [connection for connection in self.connections if isinstance(connection, TimeoutProtocol)]
-        same_peer = [connection for connection in connections if connection._peer == self._peer]
+        same_peer = [connection for connection in connections if connection._client_address == self._client_address]
         # Never empty, because the new connection is waiting.
         waiting = sorted(
             (connection for connection in connections if connection._is_waiting), key=TimeoutProtocol._get_waiting_start
@@ -45,7 +45,9 @@ class TimeoutProtocol(H11Protocol):
         if len(waiting) > limit // 2:
             waiting[0]._close_connection()
         elif len(same_peer) > limit * 3 // 4:
-            next(connection for connection in waiting if connection._peer == self._peer)._close_connection()
+            next(
+                connection for connection in waiting if connection._client_address == self._client_address
+            )._close_connection()
         elif len(connections) > limit:
             waiting[0]._close_connection()
 
@@ -63,7 +65,7 @@ class TimeoutProtocol(H11Protocol):
             self._cancel_deadline()
 
     @property
-    def _peer(self) -> Any:
+    def _client_address(self) -> Any:
         return self.client[0] if self.client else None
 
     @property

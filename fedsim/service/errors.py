@@ -56,10 +56,10 @@ FORBIDDEN_ERROR: ResponseDeclarations = {
 
 def declare_json_errors(responses: ResponseDeclarations) -> ResponseDeclarations:
     """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
-    return {status: _to_json(declared) for status, declared in responses.items()}
+    return {status: _declare_as_json(declared) for status, declared in responses.items()}
 
 
-def _to_json(declared: dict[str, Any]) -> dict[str, Any]:
+def _declare_as_json(declared: dict[str, Any]) -> dict[str, Any]:
     models = [
         {"$ref": f"#/components/schemas/{model.__name__}"}
         for model in get_args(declared["model"]) or [declared["model"]]

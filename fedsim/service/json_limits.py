@@ -15,7 +15,7 @@ _TOKEN = re.compile(rb'["\[\]{},]')
 _INSIDE = re.compile(rb'(?:[^"\\]++|\\.)*+', re.DOTALL)
 
 
-class TooManyError(Exception):
+class BodyTooComplexError(Exception):
     """The body of a request has more events or JSON values than the service accepts."""
 
 
@@ -40,7 +40,7 @@ class JsonTokenCounter:
     def count_chunk(self, chunk: bytes) -> None:
         """Count the tokens in the next chunk of the JSON text.
 
-        Raises TooManyError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
+        Raises BodyTooComplexError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
         """
         if b"\0" in chunk:
             raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
@@ -80,6 +80,6 @@ class JsonTokenCounter:
         if self._depth > MAX_DEPTH:
             raise ValueError(f"the body is nested deeper than {MAX_DEPTH} levels")
         if self.events > MAX_EVENTS:
-            raise TooManyError(f"the body has too many events; send at most {MAX_EVENTS} events at once")
+            raise BodyTooComplexError(f"the body has too many events; send at most {MAX_EVENTS} events at once")
         if self._in_event > MAX_TOKENS_PER_EVENT or self._in_all > MAX_TOKENS_PER_BODY:
-            raise TooManyError("the body has too many values; send fewer events or metrics at once")
+            raise BodyTooComplexError("the body has too many values; send fewer events or metrics at once")

@@ -23,7 +23,7 @@ from fedsim.store.engines import check_database_setup
 log = logging.getLogger(__name__)
 
 BATCH_S_PER_RUN, MAX_BATCH_S = 0.05, 2.0
-"""Events are batched for EACH_S seconds per active run of this process, up to LATEST_S, to save transactions."""
+"""To save transactions, events are batched for this many seconds per active run, and for at most this long."""
 
 
 class DatabaseSink(SpoolingSink):

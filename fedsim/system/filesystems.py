@@ -70,7 +70,7 @@ def _list_mounts() -> list[Mount]:
     except OSError:
         return _list_mounts_with_psutil()
     rows = (line.split(" ") for line in lines)
-    return [Mount(_unescape(row[1]), row[2], frozenset(row[3].split(","))) for row in rows if len(row) > 3]
+    return [Mount(_unescape_mount_path(row[1]), row[2], frozenset(row[3].split(","))) for row in rows if len(row) > 3]
 
 
 def _list_mounts_with_psutil() -> list[Mount]:
@@ -83,10 +83,10 @@ def _list_mounts_with_psutil() -> list[Mount]:
     return [Mount(mount.mountpoint, mount.fstype, frozenset(mount.opts.split(","))) for mount in mounts]
 
 
-def _unescape(field: str) -> str:
+def _unescape_mount_path(field: str) -> str:
     r"""Decode the octal escapes in the kernel's table of mounts.
 
-    >>> _unescape(r"/mnt/lab\040share")
+    >>> _unescape_mount_path(r"/mnt/lab\040share")
     '/mnt/lab share'
     """
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)

@@ -188,7 +188,7 @@ def has_child_processes() -> bool:
 
 def read_parent_pids() -> dict[int, int]:
     """Return the parent process ID of every visible process."""
-    if _has_proc():
+    if _has_procfs():
         return {int(name): _read_parent_pid(name) for name in os.listdir(PROC) if name.isdigit()}
     ps = _import_psutil()
     return {} if ps is None else {process.pid: process.info["ppid"] or 0 for process in ps.process_iter(["ppid"])}
@@ -208,7 +208,7 @@ def read_peak_memory(process: int) -> int:
 
     Without /proc, only this process's peak is known. For other processes, the current size is returned.
     """
-    if _has_proc():
+    if _has_procfs():
         try:
             lines = (PROC / str(process) / "status").read_text(errors="replace").splitlines()
         except OSError:
@@ -222,7 +222,7 @@ def read_peak_memory(process: int) -> int:
 
 def read_command_line(process: int) -> str:
     """Return the command line or title of a process, or an empty string if it has ended."""
-    if _has_proc():
+    if _has_procfs():
         try:
             return (PROC / str(process) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
@@ -230,7 +230,7 @@ def read_command_line(process: int) -> str:
     return " ".join(_query_process(process, "cmdline") or ())
 
 
-def _has_proc() -> bool:
+def _has_procfs() -> bool:
     return (PROC / "self" / "status").exists()
 
 

@@ -181,7 +181,7 @@ def call_node_method(node: Any, method: str, arguments: Sequence[Any]) -> Any:
         return getattr(node, method)(*arguments)
     remote, *rest = arguments
     if method == CHECK_ACCESS:
-        return remote.check().check_access()
+        return remote.check_protocol().check_access()
     with TemporaryDirectory(prefix="fedsim-") as name:
         if method == "restore":
             remote.download(Path(name), f"node-{node.index}.")  # the dot keeps node-1 from matching node-10

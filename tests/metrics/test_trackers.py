@@ -211,7 +211,8 @@ def test_values_wait_while_mlflow_is_unavailable(tracking_uri: str, tmp_path: Pa
     assert sorted(one.step for one in client.get_metric_history(run_id, "train_loss")) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("repeat", [0, *(pytest.param(number, marks=pytest.mark.full) for number in (1, 2))])
+@pytest.mark.full  # It repeats a race between processes, each of which spends seconds on importing MLflow.
+@pytest.mark.parametrize("repeat", range(3))
 def test_parallel_study_logs_all_runs_to_a_new_mlflow_database(repeat: int, tmp_path: Path) -> None:
     metrics = {"sinks": [{"kind": "mlflow", "tracking": "sqlite:///mlflow.db"}]}
     (tmp_path / "s.yaml").write_text(json.dumps(SCENARIO | {"rounds": 3, "metrics": metrics}))

@@ -45,10 +45,10 @@ def test_many_small_values_are_rejected_quickly_with_little_memory(client: Clien
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
 def test_token_count_does_not_depend_on_chunk_size(size: int) -> None:
     text = json.dumps([{"a": 'x\\"],[{', "b": "\\", "c": ["{", "}"]}, [], {}, [[]]]).encode()
-    tally = JsonTokenCounter()
+    counter = JsonTokenCounter()
     for at in range(0, len(text), size):
-        tally.count_chunk(text[at : at + size])
-    assert tally.events == 4
+        counter.count_chunk(text[at : at + size])
+    assert counter.events == 4
 
 
 def test_event_count_is_limited(client: Client) -> None:

@@ -108,7 +108,9 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
     _prepare_import(app.folder, module.partition(".")[0])
     try:
         loaded_app = load_app(reference, ScenarioError, app.folder)
-        find_edited_files(_loaded_modules(app.folder).values())  # record the files' contents, to detect later edits
+        find_edited_files(
+            _find_imported_app_modules(app.folder).values()
+        )  # record the files' contents, to detect later edits
         return loaded_app
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
@@ -116,7 +118,7 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
         raise ScenarioError(f"{app.folder / 'pyproject.toml'}: {component}: there is no module {error.name}") from error
 
 
-def _loaded_modules(folder: Path) -> dict[str, str]:
+def _find_imported_app_modules(folder: Path) -> dict[str, str]:
     """Return the files of the imported modules that lie in the app's folder, by module name."""
     files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
     return {
@@ -132,7 +134,7 @@ def _prepare_import(folder: Path, package: str) -> None:
 
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
-    app_modules = _loaded_modules(folder)
+    app_modules = _find_imported_app_modules(folder)
     for name in app_modules if find_edited_files(app_modules.values()) else ():
         del sys.modules[name]
     sys.path[:] = [str(folder), *(entry for entry in sys.path if entry != str(folder))]

@@ -53,14 +53,16 @@ class AppHost:
         try:
             reply: Any = self.app(message, new_context)
         except SystemExit as end:  # not a subclass of Exception, and would otherwise end the host
-            return self._error_reply(message, f"the ClientApp called sys.exit({end.code!r})", end), None
+            return self._build_error_reply(message, f"the ClientApp called sys.exit({end.code!r})", end), None
         except Exception as error:  # user code can raise anything
-            return self._error_reply(message, "", error), None
+            return self._build_error_reply(message, "", error), None
         if not isinstance(reply, Message):
-            return self._error_reply(message, f"the ClientApp returned a {type(reply).__name__}, not a Message"), None
+            return self._build_error_reply(
+                message, f"the ClientApp returned a {type(reply).__name__}, not a Message"
+            ), None
         return copy_message(reply), new_context
 
-    def _error_reply(self, message: Message, text: str, error: BaseException | None = None) -> Message:
+    def _build_error_reply(self, message: Message, text: str, error: BaseException | None = None) -> Message:
         """Return an error reply whose traceback starts at the first frame in the app's own code."""
         if error is not None:
             frames = traceback.extract_tb(error.__traceback__)

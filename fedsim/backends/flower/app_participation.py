@@ -145,7 +145,9 @@ class AppParticipation:
             options = {**dict(zip(names, args, strict=False)), **kwargs}
             evaluate = options.get("evaluate_fn")
             if evaluate is not None:
-                options["evaluate_fn"] = lambda round, arrays: participation._evaluate(evaluate, round, arrays)
+                options["evaluate_fn"] = lambda round, arrays: participation._evaluate_and_record(
+                    evaluate, round, arrays
+                )
             for method in CONFIGURE_METHODS:
                 setattr(strategy, method, participation._wrap_configure(getattr(strategy, method)))
             for method, kind in AGGREGATE_METHODS.items():
@@ -157,7 +159,7 @@ class AppParticipation:
                     # The wrappers were set on the instance, so removing them restores the class's methods.
                     vars(strategy).pop(method, None)
                 participation._round = None
-            participation._store_arrays(result.arrays)
+            participation._store_final_model(result.arrays)
             return result
 
         with patch.object(Strategy, "start", start_and_record):
@@ -182,10 +184,10 @@ class AppParticipation:
 
         return aggregate_round
 
-    def _evaluate(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
+    def _evaluate_and_record(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
         result = evaluate(round, arrays)
         self.record_metrics("server", result, round)
         return result
 
-    def _store_arrays(self, arrays: ArrayRecord | None) -> None:
+    def _store_final_model(self, arrays: ArrayRecord | None) -> None:
         self.params = {} if arrays is None else {name: np.array(array.numpy()) for name, array in arrays.items()}

@@ -75,7 +75,7 @@ def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppPartici
     grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
     with _run_server(app, grid, seed) as server:
         while server.is_alive():
-            server.check()
+            server.raise_if_stuck()
             work = grid.wait_for_message(0)
             if work is None:
                 continue
@@ -107,7 +107,7 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
             ).start()
         with _run_server(app, grid, seed) as server:
             while server.is_alive():
-                server.check()
+                server.raise_if_stuck()
                 server.wait(1.0)
         return server.seconds
     finally:
@@ -198,7 +198,7 @@ class _ServerAppThread:
         """Wait up to `seconds` for the ServerApp to finish."""
         self._thread.join(seconds)
 
-    def check(self) -> None:
+    def raise_if_stuck(self) -> None:
         """Raise an error if a worker process has died, or if the ServerApp waits for more nodes than exist.
 
         Flower would wait forever, but no further nodes can connect to a simulation.

@@ -101,7 +101,7 @@ class FlowerGrid(NodeGrid):
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
                     fields = records.decode_action(reply.content)[1]
-                    self._register(flower_id, int(fields["part"]), int(fields["parts"]))
+                    self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
                     self._check_inputs(int(fields["part"]), fields.get("files", ()))
                 elif reply.error.code not in LOST_NODE_CODES:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
@@ -118,7 +118,7 @@ class FlowerGrid(NodeGrid):
             if missing:
                 time.sleep(POLL_INTERVAL_S)
 
-    def _register(self, flower_id: int, part: int, parts: int) -> None:
+    def _register_supernode(self, flower_id: int, part: int, parts: int) -> None:
         if part < 0:
             raise ClusterLostError(
                 "a SuperNode has no partition-id, which selects its clients; start it with "
@@ -142,9 +142,9 @@ class FlowerGrid(NodeGrid):
         for key, message in batch.items():
             kind = message.metadata.message_type
             self._waiting.append(_Request(key, self.get_destination_node(message), message.content, kind))
-        self._send()
+        self._send_queued_messages()
 
-    def _send(self) -> None:
+    def _send_queued_messages(self) -> None:
         """Send queued messages, at most one at a time to each SuperNode.
 
         Flower would process two concurrently, and keep the state changes of only one.
@@ -166,26 +166,26 @@ class FlowerGrid(NodeGrid):
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Wait for the replies and return them by message id. The task of a lost stateless node is sent again."""
-        requested, contents = set(message_ids), self._collect()
+        requested, contents = set(message_ids), self._wait_for_replies()
         self.host_seconds = {}
         for node, content in contents.values():
             if TIMING_RECORD in content:
                 self.host_seconds[f"node-{node}"] = float(str(content.config_records.pop(TIMING_RECORD)["seconds"]))
         return {key: content for key, (_, content) in contents.items() if key in requested}
 
-    def _collect(self) -> dict[str, tuple[int, RecordDict]]:
+    def _wait_for_replies(self) -> dict[str, tuple[int, RecordDict]]:
         """Wait for all pending replies, and return them by key in ascending node order."""
         replies: dict[str, tuple[int, RecordDict]] = {}
         began = last_check = last_notice = time.monotonic()
         while self._in_flight or self._waiting:
             self.check_alive()
-            self._send()
+            self._send_queued_messages()
             for reply in self.flower_grid.pull_messages(list(self._in_flight)):
                 request = self._in_flight.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
                     replies[request.key] = request.node, reply.content
                 elif reply.error.code in LOST_NODE_CODES:
-                    self._handle_loss(request, reply.error.reason)
+                    self._handle_lost_node(request, reply.error.reason)
                 else:
                     raise ClusterLostError(f"node {request.node} failed: {reply.error.reason}")
             now = time.monotonic()
@@ -206,9 +206,9 @@ class FlowerGrid(NodeGrid):
         for message_id, request in list(self._in_flight.items()):  # iterate over a copy, because entries are removed
             if self._flower_ids.get(self._get_partition_id(request.node)) not in connected:
                 del self._in_flight[message_id]
-                self._handle_loss(request, "its SuperNode is no longer connected")
+                self._handle_lost_node(request, "its SuperNode is no longer connected")
 
-    def _handle_loss(self, request: _Request, reason: str | None) -> None:
+    def _handle_lost_node(self, request: _Request, reason: str | None) -> None:
         """Send a lost node's task to a replacement SuperNode, or raise HostLostError if the node held client state."""
         part = self._get_partition_id(request.node)
         self.has_lost_state = True
@@ -235,18 +235,18 @@ class FlowerGrid(NodeGrid):
         for message_id in lost:
             del self._in_flight[message_id]
         self._wait_for_nodes()
-        self._collect()
+        self._wait_for_replies()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method (`save`, `restore` or a query) on each node in `arguments`, and return the results by node."""
         self.check_state_intact(method)
-        self._collect()
+        self._wait_for_replies()
         for node, node_arguments in arguments.items():
             if method in ("save", "restore") and node_arguments[0] is not None:
                 node_arguments = (str(node_arguments[0]), *node_arguments[1:])
             content = records.encode_call_values(method, node_arguments)
             self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
-        answers = {node: records.decode_call_values(content)[0] for node, content in self._collect().values()}
+        answers = {node: records.decode_call_values(content)[0] for node, content in self._wait_for_replies().values()}
         self.has_lost_state = False
         return answers
 

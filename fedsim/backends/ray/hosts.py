@@ -154,7 +154,7 @@ class RayHosts:
         self._test_memory = SharedMemory()
         self._free_ram: dict[str, int] = {}
         self._departed_before: dict[int, int] = {}
-        self.actors = [self._start(host) for host in range(len(nodes_of))]
+        self.actors = [self._start_actor(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
             self.training = self._await_ready(host)
@@ -238,7 +238,7 @@ class RayHosts:
     def replace(self, host: int) -> None:
         """Kill a Ray actor and start a new one without client state."""
         self._stop_host(host)
-        self.actors[host] = self._start(host)
+        self.actors[host] = self._start_actor(host)
         self._await_ready(host)
 
     def close(self) -> None:
@@ -251,12 +251,12 @@ class RayHosts:
     def _build_heartbeat_key(self, host: int) -> str:
         return f"fedsim-pulse-{self._token}-{host}"
 
-    def _start(self, host: int) -> Any:
+    def _start_actor(self, host: int) -> Any:
         self._departed_before[host] = _count_departed_machines()
         actor_class = self._actor_class.options(resources=dict(self.resources[host]))
         return actor_class.remote(self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host))
 
-    def _describe_needs(self, host: int) -> str:
+    def _describe_required_resources(self, host: int) -> str:
         needs = {**self._base_resources, **self.resources[host]}
         return ", ".join(f"{amount:g} {name}" for name, amount in needs.items() if amount)
 
@@ -292,7 +292,7 @@ class RayHosts:
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
                 if _count_departed_machines() > self._departed_before[host]:
                     self._stop_host(host)
-                    self.actors[host] = self._start(host)
+                    self.actors[host] = self._start_actor(host)
                 elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
                     time.sleep(1.0)
                 else:
@@ -305,7 +305,7 @@ class RayHosts:
             self._cluster.check()
             now = time.monotonic()
             waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
-            waiting = f"{waited}: it needs {self._describe_needs(host)}, {_describe_free_resources()}"
+            waiting = f"{waited}: it needs {self._describe_required_resources(host)}, {_describe_free_resources()}"
             if now - began > self.capacity_s:
                 advice = "lower `engine.hosts` or `engine.gpus_per_host`"
                 raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")

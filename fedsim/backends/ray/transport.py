@@ -69,7 +69,7 @@ def build_ray_job(
         node, content = share[key]
         small_records, detached = RecordDict(), {}
         for name, record in content.items():
-            if not _is_large(record):
+            if not _is_large_record(record):
                 small_records[name] = record
                 continue
             if id(record) not in positions:  # a record that several messages share is sent once
@@ -99,7 +99,7 @@ def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> N
 
 def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
     """Move the large records of an actor's replies to its shared memory, and return their locations for each reply."""
-    names = [[name for name, record in content.items() if _is_large(record)] for content in contents]
+    names = [[name for name, record in content.items() if _is_large_record(record)] for content in contents]
     removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
     shared_refs = iter(_write_records(shared, removed) if removed else [])
     return [{name: next(shared_refs) for name in large_names} for large_names in names]
@@ -125,7 +125,7 @@ def _write_records(shared: SharedMemory, records: Sequence[Any]) -> list[SharedR
     return [{name: next(locations) for name in record} for record in records]
 
 
-def _is_large(record: Any) -> TypeGuard[ArrayRecord]:
+def _is_large_record(record: Any) -> TypeGuard[ArrayRecord]:
     if not isinstance(record, ArrayRecord):
         return False
     return sum(a.numpy().nbytes if isinstance(a, ArrayView) else len(a.data) for a in record.values()) > INLINE_BYTES

@@ -95,7 +95,7 @@ class MlflowSink(Sink):
                 client = mlflow.MlflowClient(tracking_uri=uri)
                 self._experiment_id = _find_or_create_experiment(client, self._experiment)
         except Exception as error:  # MLflow passes on the errors of every database driver
-            reason = hide_passwords(f"{uri}: {_first_line(error)}")
+            reason = hide_passwords(f"{uri}: {_get_first_error_line(error)}")
             raise ScenarioError(f"metrics.sinks: cannot use MLflow at {reason}") from error
         self._client = client
 
@@ -120,7 +120,9 @@ class MlflowSink(Sink):
             self._flush()
         except Exception as error:
             if not self._retry_at:
-                log.warning("MLflow is unavailable (%s); the run continues and fedsim will retry", _first_line(error))
+                log.warning(
+                    "MLflow is unavailable (%s); the run continues and fedsim will retry", _get_first_error_line(error)
+                )
             self._retry_at = time.monotonic() + _RETRY_S
 
     def close(self) -> None:
@@ -139,7 +141,7 @@ class MlflowSink(Sink):
             self._start_run(self._started)
         for kind, pending in self._pending.items():
             while batch := pending[: _BATCH_SIZES[kind]]:
-                self._send(kind, batch)
+                self._log_batch(kind, batch)
                 del pending[: len(batch)]
 
     def _start_run(self, event: RunStarted) -> None:
@@ -154,11 +156,13 @@ class MlflowSink(Sink):
         else:
             run = self._client.create_run(self._experiment_id, run_name=event.name, tags={"fedsim.run": event.run})
         self._run_id = run.info.run_id
-        params = {self._sanitize_key(name): _param_text(value) for name, value in flatten_settings(event).items()}
+        params = {
+            self._sanitize_key(name): _format_param_value(value) for name, value in flatten_settings(event).items()
+        }
         # MLflow's parameters cannot change, so a run that is resumed with more rounds keeps its first `rounds`.
         self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
 
-    def _send(self, kind: str, batch: Sequence[Any]) -> None:
+    def _log_batch(self, kind: str, batch: Sequence[Any]) -> None:
         """Log parameters or metrics. If MLflow rejects the batch, send each key alone and skip invalid keys."""
         from mlflow.exceptions import MlflowException
 
@@ -171,12 +175,12 @@ class MlflowSink(Sink):
                 raise
             if len(keys) > 1:
                 for key in keys:
-                    self._send(kind, [item for item in batch if item.key == key])
+                    self._log_batch(kind, [item for item in batch if item.key == key])
                 return
             if self._client.get_run(self._run_id).info.lifecycle_stage != "active":
                 raise  # a deleted run gives the same error code, and may be restored
             self._rejected.add((kind, batch[0].key))
-            log.warning("MLflow rejects %r, so it is not logged there: %s", batch[0].key, _first_line(error))
+            log.warning("MLflow rejects %r, so it is not logged there: %s", batch[0].key, _get_first_error_line(error))
 
     def _sanitize_key(self, name: str) -> str:
         """Return a name with `_` for each character that MLflow forbids. Different names get different keys."""
@@ -205,17 +209,17 @@ def _prepare_database(uri: str) -> Iterator[None]:
     file.parent.mkdir(parents=True, exist_ok=True)
     with open(file.with_name(f".{file.name}.lock"), "ab") as lock_handle:
         _wait_for_lock(lock_handle.fileno())
-        if _is_empty(file):
+        if _is_missing_or_empty(file):
             with tempfile.TemporaryDirectory(
                 prefix=f".{file.name}-", dir=file.parent, ignore_cleanup_errors=True
             ) as temporary:
                 MlflowClient(f"{_SQLITE}{temporary}/new.db").get_experiment_by_name("Default")
-                if _is_empty(file):  # on a file system without locks, another run may have been faster
+                if _is_missing_or_empty(file):  # on a file system without locks, another run may have been faster
                     os.replace(f"{temporary}/new.db", file)
         yield
 
 
-def _is_empty(file: Path) -> bool:
+def _is_missing_or_empty(file: Path) -> bool:
     return not file.exists() or file.stat().st_size == 0
 
 
@@ -246,9 +250,9 @@ def _find_or_create_experiment(client: Any, name: str) -> str:
     return str(experiment.experiment_id)
 
 
-def _param_text(value: Any) -> str:
+def _format_param_value(value: Any) -> str:
     return (value if isinstance(value, str) else json.dumps(value, default=str))[:_MAX_PARAM_LENGTH]
 
 
-def _first_line(error: Exception) -> str:
+def _get_first_error_line(error: Exception) -> str:
     return next(iter(str(error).strip().splitlines()), type(error).__name__)

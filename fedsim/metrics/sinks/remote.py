@@ -14,7 +14,7 @@ from urllib.parse import SplitResult, urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.event_json import to_json
 from fedsim.metrics.events import Event
-from fedsim.metrics.sinks.spooled import SpoolingSink, UnwelcomeError
+from fedsim.metrics.sinks.spooled import SpoolingSink, SenderRejectedError
 
 log = logging.getLogger(__name__)
 
@@ -70,9 +70,9 @@ class HttpSink(SpoolingSink):
             except HttpStatusError as error:
                 if error.status not in PERMANENT_ERROR_STATUSES:
                     raise
-                self._send_singly(batch)
+                self._send_one_by_one(batch)
 
-    def _send_singly(self, batch: Sequence[str]) -> None:
+    def _send_one_by_one(self, batch: Sequence[str]) -> None:
         """Send events one by one. An event that is permanently rejected goes to a file, so it blocks no others."""
         for text in batch:
             try:
@@ -105,7 +105,7 @@ class HttpSink(SpoolingSink):
                 raise
             status, text = self._send_request(body, headers)
         if status == http.client.FORBIDDEN:
-            raise UnwelcomeError(f"the server answered {status}: {_extract_detail(text)}")
+            raise SenderRejectedError(f"the server answered {status}: {_extract_error_detail(text)}")
         if status != http.client.OK:
             raise HttpStatusError(status, text)
 
@@ -161,10 +161,10 @@ def split_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
         yield batch
 
 
-def _extract_detail(text: str) -> str:
+def _extract_error_detail(text: str) -> str:
     """Return the `detail` field of an error response, or the whole response if it has none.
 
-    >>> _extract_detail('{"detail": "not yours"}'), _extract_detail("Forbidden")
+    >>> _extract_error_detail('{"detail": "not yours"}'), _extract_error_detail("Forbidden")
     ('not yours', 'Forbidden')
     """
     try:

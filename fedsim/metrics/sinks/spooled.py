@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 FIRST_RETRY_S, MAX_RETRY_S = 0.5, 30.0
 
 
-class UnwelcomeError(Exception):
+class SenderRejectedError(Exception):
     """The service permanently rejects this sender's events, for example because another token owns the run."""
 
 
@@ -140,8 +140,8 @@ class SpoolingSink(Sink):
 
     def _record_failure(self, error: Exception) -> None:
         self._close_connection()
-        is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._is_rejected)
-        self._is_rejected = self._is_rejected or isinstance(error, UnwelcomeError)
+        is_new = not self._warned or (isinstance(error, SenderRejectedError) and not self._is_rejected)
+        self._is_rejected = self._is_rejected or isinstance(error, SenderRejectedError)
         self._retry_at = time.monotonic() + self._wait_s
         self._wait_s = min(2 * self._wait_s, MAX_RETRY_S)
         # `orig` is the driver's message, without the SQL statement that SQLAlchemy adds.
