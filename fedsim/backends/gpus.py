@@ -82,11 +82,11 @@ def place_hosts(
     Examples
     --------
     >>> place_hosts([{"GPU": 1}], nodes=4, gpus_per_host=1)
-    GpuPlacement(hosts=1, reserved=1, share=1.0, idle=0)
+    GpuPlacement(hosts=1, reserved_gpus=1, memory_fraction=1.0, idle_gpus=0)
     >>> place_hosts([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
-    GpuPlacement(hosts=2, reserved=1.0, share=0.5, idle=0)
+    GpuPlacement(hosts=2, reserved_gpus=1.0, memory_fraction=0.5, idle_gpus=0)
     >>> place_hosts([{"GPU": 8}], nodes=4)
-    GpuPlacement(hosts=4, reserved=1.0, share=1.0, idle=4)
+    GpuPlacement(hosts=4, reserved_gpus=1.0, memory_fraction=1.0, idle_gpus=4)
     """
     if hosts is None:
         host_gpus = gpus_per_host or 1

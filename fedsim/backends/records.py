@@ -66,7 +66,7 @@ def encode_task(task: Task, model: Any) -> RecordDict:
         "remember": task.store_updates,
         "sums": [[name, *sum_request.serialized_fields] for name, sum_request in task.sums.items()],
     }
-    # The ids come first, where `clients` expects them.
+    # The ids come first, where `read_task_clients` expects them.
     columns: list[npt.NDArray[Any]] = [task.clients.astype(np.int64, copy=False)]
     for sum_request in task.sums.values():
         columns += sum_request.coefficients

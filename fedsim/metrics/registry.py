@@ -110,7 +110,7 @@ def get_metric_definition(name: str) -> Metric | None:
 def get_metric_or_placeholder(name: str) -> Metric:
     """Return the metric for a name found in a stored run, or a placeholder if this process does not know it.
 
-    >>> get_metric_or_placeholder("test_hits").better, get_metric_or_placeholder("test_hits").words
+    >>> get_metric_or_placeholder("test_hits").better, get_metric_or_placeholder("test_hits").display_name
     (None, 'test hits')
     """
     return get_metric_definition(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)

@@ -16,7 +16,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fedsim.service.json_limits import JsonTokenCounter, BodyTooComplexError
+from fedsim.service.json_limits import BodyTooComplexError, JsonTokenCounter
 from fedsim.store.ownership import ANONYMOUS_SENDER, hash_token
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")

@@ -40,7 +40,7 @@ class JsonTokenCounter:
     def count_chunk(self, chunk: bytes) -> None:
         """Count the tokens in the next chunk of the JSON text.
 
-        Raises BodyTooComplexError if there are too many events or tokens, and ValueError for a NUL byte or too deep nesting.
+        Raises BodyTooComplexError for too many events or tokens, and ValueError for a NUL byte or too deep nesting.
         """
         if b"\0" in chunk:
             raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")

@@ -124,7 +124,7 @@ def test_rounds_csv_loads_exactly_as_a_wide_frame(home: Path) -> None:
 
 
 def test_reading_rounds_rejects_a_folder_without_a_run(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"is .* a run folder"):
+    with pytest.raises(ScenarioError, match=r"rounds\.csv: "):
         read_rounds_csv(tmp_path)
 
 

@@ -57,11 +57,9 @@ def tab(browser: Browser) -> Iterator[tuple[Page, list[str]]]:
     opened = context.new_page()
     opened.set_default_timeout(BUSY_MS)
     problems: list[str] = []
-    opened.window_lengths("console", lambda message: problems.append(message.text) if message.type != "log" else None)
-    opened.window_lengths("pageerror", lambda error: problems.append(str(error)))
-    opened.window_lengths(
-        "request", lambda request: problems.append(request.url) if not request.url.startswith(LOCAL) else None
-    )
+    opened.on("console", lambda message: problems.append(message.text) if message.type != "log" else None)
+    opened.on("pageerror", lambda error: problems.append(str(error)))
+    opened.on("request", lambda request: problems.append(request.url) if not request.url.startswith(LOCAL) else None)
     yield opened, problems
     context.close()
 

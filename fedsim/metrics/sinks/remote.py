@@ -14,7 +14,7 @@ from urllib.parse import SplitResult, urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.event_json import to_json
 from fedsim.metrics.events import Event
-from fedsim.metrics.sinks.spooled import SpoolingSink, SenderRejectedError
+from fedsim.metrics.sinks.spooled import SenderRejectedError, SpoolingSink
 
 log = logging.getLogger(__name__)
 
