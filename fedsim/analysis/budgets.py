@@ -51,22 +51,22 @@ class BudgetCurves:
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
 
     @property
-    def _totals(self) -> list[float]:
+    def _final_budgets(self) -> list[float]:
         return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
 
     @property
     def common_budget(self) -> float:
         """The largest simulated time, or number of client updates, that all runs have reached."""
-        return min(self._totals)
+        return min(self._final_budgets)
 
     def build_panel(self, target: float | None = None) -> Panel:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
-        curves = {label: self._average(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
+        curves = {label: self._average_over_seeds(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
         return Panel(
             f"{get_display_name(self.metric)} over {AXIS_LABELS[self.axis]}", curves, self.metric, target, self.axis
         )
 
-    def _average(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
+    def _average_over_seeds(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
         band = compute_band([(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs])
         return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
@@ -78,7 +78,7 @@ class BudgetCurves:
         budget = self.common_budget
         name, direction = get_display_name(self.metric), describe_direction(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
-        return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
+        return self._build_table(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_cost_to_target(self, baseline: str, target: float) -> TextTable:
         """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
@@ -89,11 +89,11 @@ class BudgetCurves:
             return float(reached[0]) if len(reached) else nan
 
         goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
-        return self._tabulate(
+        return self._build_table(
             f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
         )
 
-    def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
+    def _build_table(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
         values = {
             label: [measure(*runs[seed]) if seed in runs else nan for seed in seeds]

@@ -223,7 +223,7 @@ class Comparison:
         return series
 
     @cached_property
-    def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+    def _comparable_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """The curves of the compared metrics, adjusted so that runs with and without personal models are comparable."""
         series, wanted = dict(self._stored_series), {metric for metric, _ in self._stored_series}
         for metric in wanted:
@@ -238,11 +238,17 @@ class Comparison:
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return a metric's (rounds, values) for each seed of a strategy. Failed runs count only if all runs failed."""
-        return list((self._read_completed(metric, label) or self._series.get((metric, label), {})).values())
+        return list(
+            (self._get_successful_series(metric, label) or self._comparable_series.get((metric, label), {})).values()
+        )
 
-    def _read_completed(self, metric: str, label: str) -> dict[int, MetricSeries]:
+    def _get_successful_series(self, metric: str, label: str) -> dict[int, MetricSeries]:
         failed = {entry.seed for entry in self.failed if entry.label == label}
-        return {seed: series for seed, series in self._series.get((metric, label), {}).items() if seed not in failed}
+        return {
+            seed: series
+            for seed, series in self._comparable_series.get((metric, label), {}).items()
+            if seed not in failed
+        }
 
     @cached_property
     def budget_curves(self) -> list[BudgetCurves]:
@@ -253,7 +259,11 @@ class Comparison:
             if measure.better_direction is not None and not measure.is_mean_over_rounds
         ][:1]
         main = main if self.requested_target is None else [self.requested_target.metric]
-        return [curves for metric in main for curves in build_budget_curves(metric, self.labels, self._read_completed)]
+        return [
+            curves
+            for metric in main
+            for curves in build_budget_curves(metric, self.labels, self._get_successful_series)
+        ]
 
     @cached_property
     def runs_missing_from_database(self) -> list[ComparedRun]:
@@ -273,7 +283,7 @@ class Comparison:
     @cached_property
     def measures(self) -> list[Measure]:
         """The metrics on which the strategies are compared. Each says how it is reduced to one number per run."""
-        reported = {metric for metric, _ in self._series}
+        reported = {metric for metric, _ in self._comparable_series}
         return [measure for measure in self._candidate_measures if measure.metric in reported]
 
     @cached_property
@@ -289,7 +299,7 @@ class Comparison:
 
     def values(self, measure: Measure, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
-        series = self._read_completed(measure.metric, label)
+        series = self._get_successful_series(measure.metric, label)
         return [self._reduce_series(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
 
     def get_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
@@ -298,7 +308,7 @@ class Comparison:
         The value is NaN for a run that failed or was not evaluated in that round.
         """
         by_seed = dict.fromkeys(self.seeds, nan)
-        for seed, (rounds, values) in self._read_completed(metric, label).items():
+        for seed, (rounds, values) in self._get_successful_series(metric, label).items():
             selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
             if len(selected):
                 by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
@@ -314,7 +324,9 @@ class Comparison:
     def count_averaged_evaluations(self, measure: Measure) -> int:
         """Return how many of the last evaluations are averaged into a final value: `last`, or fewer in a short run."""
         completed = (
-            (self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code
+            (self._comparable_series.get((measure.metric, e.label), {}), e)
+            for e in self.entries
+            if not e.outcome.exit_code
         )
         return min([self.last, *(int((by_seed[e.seed][0] > 0).sum()) for by_seed, e in completed if e.seed in by_seed)])
 
@@ -368,14 +380,14 @@ class Comparison:
         if self.target is None:
             return {}
         higher, metric = higher_is_better(self.target.metric), self.target.metric
-        measured = (runs for (name, _), runs in self._series.items() if name == metric)
+        measured = (runs for (name, _), runs in self._comparable_series.items() if name == metric)
         horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
         ended_early = {
             (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
         }
         by_label: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
-            series = self._series.get((metric, label), {})
+            series = self._comparable_series.get((metric, label), {})
             for seed in self.seeds:
                 first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
@@ -462,7 +474,7 @@ class Comparison:
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
-            *add_budget_panels(panels, self.budget_curves, self._read_completed, self.labels),
+            *add_budget_panels(panels, self.budget_curves, self._get_successful_series, self.labels),
             *staleness,
             *self._build_client_panels(),
         ]

@@ -76,7 +76,7 @@ def _find_runs_folder(store: str | Path) -> Path | None:
         return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
-    if not _holds_runs(path):
+    if not _contains_runs(path):
         raise ScenarioError(
             f"{path}: is not the folder of a run or study, and contains no store (the database fedsim.db)"
         )
@@ -228,7 +228,7 @@ def resolve_store(store: str | Path) -> str | Path:
     return beside if beside.exists() else inside
 
 
-def _holds_runs(folder: Path) -> bool:
+def _contains_runs(folder: Path) -> bool:
     """Return whether a folder is a run folder or contains run folders."""
     return (folder / "rounds.csv").exists() or any(folder.glob("*/rounds.csv"))
 
@@ -271,7 +271,7 @@ def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
         path = os.path.abspath(resolve_path(argument))
         exact = [row for row in rows if argument in (row.run, row.name)] or _list_runs_in_folder(rows, path)
-        exact = exact or (_find_by_summaries(rows, path) if match_moved_folders else [])
+        exact = exact or (_find_runs_by_summary_files(rows, path) if match_moved_folders else [])
         hits = exact or [row for row in rows if row.run.startswith(argument)]
         if not hits:
             latest = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
@@ -294,7 +294,7 @@ def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
     return list(latest.values())
 
 
-def _find_by_summaries(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
+def _find_runs_by_summary_files(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
     """Return the runs whose summary.json is in a folder or its subfolders, even if the folder has been moved."""
     from fedsim.metrics.summary import read_summary
 

@@ -150,9 +150,9 @@ class RoundsToTarget:
 def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher_is_better: bool) -> RoundsToTarget:
     """Return the first round in which a metric is at least `target`, or at most `target` if lower values are better.
 
-    >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.5, higher=True))
+    >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.5, higher_is_better=True))
     '10'
-    >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.9, higher=True))
+    >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.9, higher_is_better=True))
     '>20'
     """
     for before, round, value in zip((0, *rounds), rounds, values, strict=False):

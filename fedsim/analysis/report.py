@@ -116,7 +116,7 @@ class Report:
         by_seed = {seed: self._series_by_run.get((run, metric)) for seed, run in group.run_id_by_seed.items()}
         return {seed: series for seed, series in by_seed.items() if series is not None}
 
-    def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
+    def _get_successful_series(self, metric: str, label: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) by seed for the runs named `label`. Empty if none of them succeeded."""
         group = next(group for group in self.run_groups if group.label == label)
         return self._get_group_series(group, metric) if group.successful_run_ids or len(self.rows) == 1 else {}
@@ -128,7 +128,7 @@ class Report:
         return [
             curves
             for metric, _ in self.reported_metrics[:1]
-            for curves in build_budget_curves(metric, labels, self._read_counted)
+            for curves in build_budget_curves(metric, labels, self._get_successful_series)
         ]
 
     @cached_property
@@ -193,7 +193,7 @@ class Report:
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.run_id_by_seed.values()) for g in self.run_groups}
         )
-        arranged = add_budget_panels(subplots, self.budget_curves, self._read_counted, labels)
+        arranged = add_budget_panels(subplots, self.budget_curves, self._get_successful_series, labels)
         return [*arranged, *staleness, *self._build_cluster_curves(), *self._build_client_panels()]
 
     def _build_client_panels(self) -> list[Panel]:

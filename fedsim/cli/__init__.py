@@ -106,7 +106,7 @@ def main(args: Sequence[str] | None = None) -> int:
         return _run_command(args)
 
 
-def _drop_output() -> None:
+def _redirect_stdout_to_null() -> None:
     """Redirect stdout to the null device, so that Python's final flush does not fail again at exit."""
     with suppress(OSError):  # In a notebook, stdout has no file descriptor.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -137,14 +137,14 @@ def _run_command(args: Sequence[str] | None) -> int:
         click.echo("interrupted", err=True)
         return INTERRUPTED_EXIT_CODE
     except BrokenPipeError:  # The reader closed the pipe, as in `fedsim list | head -1`.
-        _drop_output()
+        _redirect_stdout_to_null()
         return BROKEN_PIPE_EXIT_CODE
     except OSError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             if error.filename is None:
                 if error.errno not in DISK_ERRNOS:  # Any other error without a file name is a bug in fedsim.
                     raise
-                _drop_output()
+                _redirect_stdout_to_null()
             click.echo(f"{error.filename or 'the output'}: {error.strerror}", err=True)
             return DiskError.exit_code
         click.echo(f"cannot open another file: {error.strerror}; raise the limit with `ulimit -n`", err=True)

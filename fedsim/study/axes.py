@@ -46,7 +46,7 @@ def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
     """Parse `--x` or `--y`: a list KEY=a,b,c, or a range KEY=a..b with an optional `:log` or `:linear`.
 
     >>> parse_axis("--x", "data.partition.alpha=0.1..10", 3)
-    PhaseAxis(key='data.partition.alpha', values=(0.1, 1.0, 10.0), ratio=True)
+    PhaseAxis(key='data.partition.alpha', values=(0.1, 1.0, 10.0), is_logarithmic=True)
     >>> parse_axis("--x", "client.local_steps=1..9", 3).values, parse_axis("--y", "client.lr=0.1,0.05", 8).values
     ((1, 5, 9), (0.1, 0.05))
     """

@@ -88,7 +88,7 @@ class PlannedRun:
         engine = self.scenario.engine
         if isinstance(engine, AutoEngine):
             engine = engine.equivalent_ray_engine or to_serial_engine(engine)
-        if isinstance(engine, MultiprocessEngine | RayEngine) and _takes_any_local_gpu(engine):
+        if isinstance(engine, MultiprocessEngine | RayEngine) and _can_use_any_local_gpu(engine):
             engine = to_serial_engine(engine)
         if isinstance(engine, RayEngine) and engine.address != "local" and not engine.needs_specific_resources:
             object.__setattr__(self, "cluster_address", engine.address)
@@ -101,7 +101,7 @@ class PlannedRun:
         return cls(label, scenario, hash_input_files(scenario))
 
 
-def _takes_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
+def _can_use_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
     """Return whether a run needs a GPU of this machine and does not specify its worker processes or resources."""
     if isinstance(engine, RayEngine) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
@@ -291,10 +291,10 @@ def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
         same = (run for run in stored if run.has_label(planned))
         return next((run.metadata for run in same if run.metadata.inputs is None or run.has_settings(planned)), None)
 
-    return [_rerun_reason(previous(run), run) for run in plan]
+    return [_explain_rerun(previous(run), run) for run in plan]
 
 
-def _rerun_reason(note: RunMetadata | None, planned: PlannedRun) -> str:
+def _explain_rerun(note: RunMetadata | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
     if not used_same_objects(note.run, planned.scenario):

@@ -40,7 +40,7 @@ class BatchedRuns:
                 if number in self._waiting:
                     footprints |= self._waiting[number].grid.predicted_memory
             while self._waiting:
-                self._advance()
+                self._train_one_round()
         except KeyboardInterrupt as stop:
             self._stop_unfinished(stop)
             raise
@@ -57,7 +57,7 @@ class BatchedRuns:
         except StopIteration as end:
             self._on_result(number, end.value)
 
-    def _advance(self) -> None:
+    def _train_one_round(self) -> None:
         """Train the clients of all paused runs in shared batches, and let each run continue with the results."""
         tasks: dict[int, list[StartedTask]] = {}
         lanes: list[Lane] = []

@@ -159,7 +159,7 @@ def compare(
         strategy_labels = [label for label, run in compared.items() if not isinstance(run, Variant)]
         if scenario.buffered_server is None:  # A buffered schedule also depends on how much a strategy sends.
             _assert_same_schedules([entry for entry in entries if entry.label in strategy_labels])
-        notes = _note_differences(
+        notes = _describe_setting_differences(
             scenarios,
             input_hashes,
             entries,
@@ -239,7 +239,7 @@ DIFFERENCE_NOTES = {
 """The scenario sections that compared strategies normally share, each with the note for a variant that differs."""
 
 
-def _note_differences(
+def _describe_setting_differences(
     scenarios: Mapping[str, Scenario],
     input_hashes: Mapping[str, Sequence[HashedInput]],
     entries: Sequence[ComparedRun],

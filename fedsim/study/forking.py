@@ -48,7 +48,7 @@ def start_fork_server() -> ForkServer:
     """Return the fork server that creates a study's workers. Start it if necessary, without waiting for its imports."""
     server = _servers.get(os.getpid())
     if server is None or not server.is_alive:
-        _stop()
+        _stop_fork_server()
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
         try:  # The server and its workers inherit the signal mask.
             server = _servers[os.getpid()] = ForkServer(PRELOAD_MODULE, detached=False)
@@ -58,7 +58,7 @@ def start_fork_server() -> ForkServer:
 
 
 @atexit.register
-def _stop() -> None:
+def _stop_fork_server() -> None:
     if (server := _servers.pop(os.getpid(), None)) is not None:
         server.close()
 
@@ -76,7 +76,7 @@ def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
         yield
     except BaseException:
         if early:
-            _stop()
+            _stop_fork_server()
         raise
 
 
@@ -88,7 +88,7 @@ class WorkerProcess:
 
     def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:
         self._server = start_fork_server()
-        self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run")
+        self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run_worker")
         self._exit_code: int | None = None
         with suppress(OSError):  # A worker that died at once is noticed when its results are read.
             self.connection.send((name, grace_s, dict(os.environ), os.getcwd(), sys.path))
@@ -118,7 +118,7 @@ class WorkerProcess:
                 os.kill(self.pid, number)
 
 
-def _run(connection: Connection, lifeline: int) -> int | None:
+def _run_worker(connection: Connection, lifeline: int) -> int | None:
     """Adopt the parent's environment, working directory and module path in a new worker, then run the worker."""
     try:
         current_process().name, grace_s, environment, folder, sys.path[:] = connection.recv()
@@ -128,11 +128,11 @@ def _run(connection: Connection, lifeline: int) -> int | None:
         main: Callable[[Connection], int | None] = connection.recv()
     except EOFError:
         return None
-    threading.Thread(target=_end_with_study, args=(lifeline, grace_s), daemon=True).start()
+    threading.Thread(target=_exit_when_parent_dies, args=(lifeline, grace_s), daemon=True).start()
     return main(connection)
 
 
-def _end_with_study(lifeline: int, grace_s: float) -> None:
+def _exit_when_parent_dies(lifeline: int, grace_s: float) -> None:
     """Wait until the parent process dies, then make this worker save its runs and exit within `grace_s` seconds."""
     wait([lifeline])
     os.kill(os.getpid(), signal.SIGTERM)

@@ -65,9 +65,9 @@ class StoredRun:
             )
         except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
             return False
-        return matches_stored_config(self._as_stored(planned.scenario), stored, ignore=UNHASHED_SECTIONS)
+        return matches_stored_config(self._add_legacy_memory_option(planned.scenario), stored, ignore=UNHASHED_SECTIONS)
 
-    def _as_stored(self, scenario: Scenario) -> Scenario:
+    def _add_legacy_memory_option(self, scenario: Scenario) -> Scenario:
         """Return the scenario with `memory.of: update` if fedsim recorded that value when it resumed a 0.1 run."""
         if (
             self.has_old_format
@@ -80,7 +80,7 @@ class StoredRun:
     def can_be_reused(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the stored run has a planned run's settings and input files, and no bug fix changes it."""
         scenario, inputs = planned.scenario, planned.inputs
-        recorded = self.metadata.apply_original_defaults(self._as_stored(scenario))
+        recorded = self.metadata.apply_original_defaults(self._add_legacy_memory_option(scenario))
         return (
             self.has_settings(planned)
             and not describe_input_changes(self.metadata.inputs or (), inputs)

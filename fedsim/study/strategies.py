@@ -118,7 +118,7 @@ def format_compare_override(strategies: StrategySpecs) -> str:
     for strategy in _as_list(strategies):
         if isinstance(strategy, str):
             for name, options in parse_strategies(strategy):
-                _reject_unknown(name, options)
+                _reject_unknown_strategy(name, options)
                 # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
                 quoted = json.dumps(name, ensure_ascii=False) if ":" in name else name
@@ -128,7 +128,7 @@ def format_compare_override(strategies: StrategySpecs) -> str:
     return f"compare=[{', '.join(blocks)}]"
 
 
-def _reject_unknown(name: str, options: Iterable[str]) -> None:
+def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
     """Raise ScenarioError for an unknown strategy whose options are scenario keys, which would look like a variant."""
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
     if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):

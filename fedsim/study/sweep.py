@@ -169,7 +169,7 @@ def sweep(
     search = scenario.origin.search if scenario.origin is not None else None
     scorer = None if search is None else TrialScorer(search.options.metric)
     if search is None or scorer is None:
-        batches: TrialGenerator = _single_batch(_expand_grid(scenario, source, overrides))
+        batches: TrialGenerator = _yield_as_one_batch(_expand_grid(scenario, source, overrides))
     else:
         batches = generate_trials(scenario, search, scorer)
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
@@ -240,7 +240,7 @@ def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
 
-def _single_batch(grid: list[ProposedRun]) -> TrialGenerator:
+def _yield_as_one_batch(grid: list[ProposedRun]) -> TrialGenerator:
     yield grid
 
 

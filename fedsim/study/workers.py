@@ -84,7 +84,7 @@ def run_in_workers(
                         worker.send_jobs(waiting.popleft())
     finally:
         for worker in workers:  # Signal all workers before waiting for any, so that they save concurrently.
-            worker.ask_to_end()
+            worker.request_exit()
         for worker in workers:
             worker.stop()
 
@@ -320,7 +320,7 @@ class _Worker:
             )
         return f"the worker process ended with exit code {code}"
 
-    def ask_to_end(self) -> None:
+    def request_exit(self) -> None:
         """Ask the worker process to exit, without waiting. A busy worker first saves its runs."""
         if self._process is None:
             return

@@ -136,7 +136,7 @@ def test_missing_data_error_names_the_expected_files(
 
 
 @pytest.mark.slow
-def test_a_wrong_scenario_starts_no_ray(scenario: Scenario) -> None:
+def test_invalid_scenario_does_not_import_ray(scenario: Scenario) -> None:
     path = scenario(TOY + "engine: {kind: ray, hots: 2}\n")
     script = "import sys; from fedsim.cli import main; print(main(sys.argv[1:]), 'ray' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", script, "run", str(path)], capture_output=True, text=True, check=True)

@@ -91,7 +91,7 @@ def test_claim_about_a_value_that_is_never_measured_is_rejected(tmp_path, old, n
     (tmp_path / "card.yaml").write_text(CARD.replace(old, new))
     with pytest.raises(ScenarioError) as raised:
         read_card(str(tmp_path / "card.yaml"))
-    assert key in [problem.key for problem in raised.value.find_problems]
+    assert key in [problem.key for problem in raised.value.problems]
 
 
 @pytest.mark.parametrize("options", [{"quick": True}, {"overrides": ["rounds=2"]}])

@@ -65,7 +65,7 @@ class CardResult:
             [float("nan")] * len(self.comparison.seeds) if measure is None else self.comparison.values(measure, label)
         )
 
-    def _format_measured(self, published: PublishedResult) -> str:
+    def _format_measured_value(self, published: PublishedResult) -> str:
         """Return, as text, the value that fedsim measured for a number published in the paper."""
         if published.metric == ROUNDS_TO_TARGET:
             return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
@@ -98,7 +98,7 @@ class CardResult:
                     number.of,
                     describe_measure(number.metric, number.at),
                     in_paper,
-                    self._format_measured(number),
+                    self._format_measured_value(number),
                     number.where,
                 )
             )
@@ -132,10 +132,10 @@ class CardResult:
     @property
     def tables(self) -> list[TextTable]:
         """The result tables: the paper's claims, its published numbers, and the measured metrics."""
-        return [self.claims_table, *(table for _, table in self._measured)]
+        return [self.claims_table, *(table for _, table in self._measurement_tables)]
 
     @cached_property
-    def _measured(self) -> list[tuple[str, TextTable]]:
+    def _measurement_tables(self) -> list[tuple[str, TextTable]]:
         """The table of published numbers and the tables of the comparison, each paired with its metric's name."""
         names = [
             *(measure.name for measure in self.comparison.measures),
@@ -166,7 +166,7 @@ class CardResult:
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data_hashes),
             "schedules": self._collect_schedule_hashes(),
-            "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured],
+            "tables": [{"metric": metric, **vars(table)} for metric, table in self._measurement_tables],
             "comparison": comparison,
         }
 

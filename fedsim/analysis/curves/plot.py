@@ -56,14 +56,16 @@ class CurveFigure:
         return find_common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
     @property
-    def _x_source(self) -> str:
+    def _x_axis_metric(self) -> str:
         return get_metric_for_axis(self.config.x)
 
     @cached_property
     def metrics(self) -> tuple[str, ...]:
         """The names of the metrics to plot. Raises ScenarioError if none of the runs has a requested metric."""
         available = sorted({name for row in self.rows for name in list_metric_names(self.store, row.run)})
-        wanted = [("--y", name) for name in self.config.y or ()] + [("--x", self._x_source)] * (self.config.x != ROUND)
+        wanted = [("--y", name) for name in self.config.y or ()] + [("--x", self._x_axis_metric)] * (
+            self.config.x != ROUND
+        )
         problems = [
             f"{key}: these runs have no metric {name}{did_you_mean(name, available)}"
             for key, name in wanted
@@ -81,7 +83,7 @@ class CurveFigure:
     @cached_property
     def series_by_run(self) -> Mapping[RunMetricKey, Series]:
         """The (rounds, values) arrays to plot, read from the results database, by (run id, metric)."""
-        wanted = {*self.metrics, self._x_source} - {ROUND}
+        wanted = {*self.metrics, self._x_axis_metric} - {ROUND}
         return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _iterate_facets(self) -> Iterator[tuple[str, list[RunDescription]]]:
@@ -128,7 +130,7 @@ class CurveFigure:
 
     def _compute_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
         """Return a metric's mean curve and confidence band over the seeds of one scenario, on the chosen x axis."""
-        wanted = {metric, self._x_source} - {ROUND}
+        wanted = {metric, self._x_axis_metric} - {ROUND}
         runs = [
             run for run in group.run_id_by_seed.values() if all((run, name) in self.series_by_run for name in wanted)
         ]
@@ -140,7 +142,7 @@ class CurveFigure:
         band = band.clip_to_range(*get_metric_bounds(metric))
         if self.config.x == ROUND:
             return band
-        return replace_x_axis(band, self.config.x, [self.series_by_run[run, self._x_source] for run in runs])
+        return replace_x_axis(band, self.config.x, [self.series_by_run[run, self._x_axis_metric] for run in runs])
 
     def render(self, kind: FigureFormat, only: Panel | None = None) -> bytes:
         """Return the figure, or the single subplot `only`, as PDF, SVG, PNG or HTML. PDF and SVG are paper-sized."""

@@ -64,7 +64,7 @@ def participation(
     loaded = load(scenario, set or [])
     folder = Path("runs") / f"{slugify(loaded.name)}-participation" if out is None else out
     if loaded.buffered_server is not None:
-        _show_arrivals(loaded, rounds or loaded.rounds, folder)
+        _show_buffered_schedule(loaded, rounds or loaded.rounds, folder)
         return
     data = loaded.load_data()
     environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
@@ -81,10 +81,10 @@ def participation(
         numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
     )
     title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
-    _write_numbers(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
+    _write_summary_json(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
 
 
-def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
+def _show_buffered_schedule(scenario: Scenario, steps: int, folder: Path) -> None:
     """Print and plot when client updates reach an asynchronous server, for `steps` steps or until the time limit."""
     from itertools import islice
 
@@ -127,10 +127,10 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
         clients.add_row(*row)
     console.print(totals, "", clients, markup=False)
     _print_bars(console, "staleness", statistics.bin_staleness(counts.staleness_histogram))
-    _write_numbers(folder, numbers, write_arrival_plots(folder, title, counts, population.weights, effective))
+    _write_summary_json(folder, numbers, write_arrival_plots(folder, title, counts, population.weights, effective))
 
 
-def _write_numbers(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:
+def _write_summary_json(folder: Path, numbers: dict[str, Any], paths: list[Path]) -> None:
     """Write participation.json, and print the location of that file and of the plots."""
     import json
 

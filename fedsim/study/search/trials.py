@@ -201,14 +201,14 @@ def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseD
     for key, axis in search.search_space.items():
         if not isinstance(axis, SearchRange):
             space[key] = CategoricalDistribution(range(len(axis)))
-        elif _takes_whole_numbers(base, key, axis):
+        elif _accepts_only_integers(base, key, axis):
             space[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
         else:
             space[key] = FloatDistribution(axis.low, axis.high, log=axis.log)
     return space
 
 
-def _takes_whole_numbers(base: Scenario, key: str, axis: SearchRange) -> bool:
+def _accepts_only_integers(base: Scenario, key: str, axis: SearchRange) -> bool:
     """Return whether a scenario key accepts only integers, by testing a fractional value from its search range."""
     return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(base, key, axis.low + 0.5)
 

@@ -178,7 +178,7 @@ def build_tuning_grid(
                 skip_reasons[label, key] = "it has no such option"
             elif any(_do_keys_overlap(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
-    _reject_unknown(request.axes, scenarios, skip_reasons)
+    _reject_untunable_keys(request.axes, scenarios, skip_reasons)
     tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
     count = request.num_seeds * sum(prod(len(request.axes[key]) for key in keys) for keys in tuned.values() if keys)
     if count > MAX_RUNS:
@@ -223,7 +223,7 @@ def _lacks_key(config: Any, key: str) -> bool:
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
-        keys = get_config_keys(type(config))
+        keys = _list_keys(config)
         name = resolve_field_name(part, keys)
         if name not in keys:
             return True
@@ -231,7 +231,7 @@ def _lacks_key(config: Any, key: str) -> bool:
     return False
 
 
-def _reject_unknown(
+def _reject_untunable_keys(
     axes: CandidateValues, scenarios: Mapping[str, Scenario], skip_reasons: Mapping[tuple[str, str], str]
 ) -> None:
     """Raise ScenarioError for keys that cannot be tuned for any method."""
@@ -244,8 +244,8 @@ def _reject_unknown(
         elif all((label, key) in skip_reasons for label in scenarios):
             lacking = [_lacks_key(scenario, key) for scenario in scenarios.values()]
             if all(lacking):
-                holders = (_get_dotted(scenario, section) for scenario in scenarios.values())
-                known = {name for config in holders if is_dataclass(config) for name in get_config_keys(type(config))}
+                holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())
+                known = {name for config in holders if is_dataclass(config) for name in _list_keys(config)}
                 problems.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
                 problems.append(f"--tune {key}: every strategy with this option sets it explicitly; remove it there")
@@ -253,7 +253,11 @@ def _reject_unknown(
         raise ScenarioError("\n".join(problems))
 
 
-def _get_dotted(config: Any, key: str) -> Any:
+def _list_keys(config: Any) -> Mapping[str, object]:
+    return get_config_keys(type(config))
+
+
+def _get_by_dotted_key(config: Any, key: str) -> Any:
     for part in key.split("."):
         config = getattr(config, part, None)
     return config
@@ -299,7 +303,7 @@ def run_grid(
         jobs, parallel, lanes=lanes, signals=signals, on_result=record, allow_in_process=True, on_progress=on_progress
     )
     outcomes = [results[index] for index in range(len(plan))]
-    _raise_on_failures(plan, outcomes)
+    _raise_if_runs_failed(plan, outcomes)
     metric = grid.request.metric or _choose_default_metric(outcomes)
     final_values = [_read_final_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
@@ -322,7 +326,7 @@ def run_grid(
     return result, best
 
 
-def _raise_on_failures(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
+def _raise_if_runs_failed(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
     """Raise TuningError if a tuning run failed, which leaves its settings unscored. Divergence is a valid result."""
     failed = [
         (point, run, result) for (point, run), result in zip(plan, outcomes, strict=True) if result.status == "failed"
