@@ -154,7 +154,7 @@ def build_pages() -> dict[str, str]:
     personal_modules = {name: import_module(cls.__module__) for name, cls in personal.get_catalog().items()}
     optimizers = {kind: import_module(cls.__module__) for kind, cls in transforms().items()}
     environment = {
-        "## Processes": {f"kind: {name}": cls for name, cls in participation.catalogue().items()},
+        "## Processes": {f"kind: {name}": cls for name, cls in participation.get_catalog().items()},
         "## Distributions of participation probabilities": {
             f"law: {name}": cls for name, cls in participation.get_probability_distributions().items()
         },

@@ -5,15 +5,15 @@ The choice depends only on the seed, so all strategies of a comparison get the s
 
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import get_probability_distributions
-from fedsim.participation.processes import AnyParticipation, catalogue
+from fedsim.participation.processes import AnyParticipation, get_catalog
 from fedsim.participation.simulator import ScheduleHash, compute_running_hash, schedule_hash
 
 __all__ = [
     "AnyParticipation",
     "Participation",
     "ScheduleHash",
-    "catalogue",
     "compute_running_hash",
+    "get_catalog",
     "get_probability_distributions",
     "schedule_hash",
 ]

@@ -228,7 +228,7 @@ def expand_sweep(
 
 
 def _find_duplicate_sweep_values(
-    runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: Mapping[str, Any]
+    runs: Sequence[Scenario], axes: Mapping[str, Sequence[Node]], sweep: Mapping[str, Any]
 ) -> Iterator[Problem]:
     """Yield an error for each sweep value that is written differently from an earlier one but means the same."""
     stride = len(runs)
@@ -239,7 +239,7 @@ def _find_duplicate_sweep_values(
             for index, run in enumerate(along):
                 if run in along[:index]:
                     text = f"{format_value(sweep[key][index])} is listed twice in different spellings; remove one"
-                    yield build_problem(items[index].place, f"sweep.{key}.{index}", text)
+                    yield build_problem(items[index].location, f"sweep.{key}.{index}", text)
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:

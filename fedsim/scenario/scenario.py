@@ -154,7 +154,7 @@ class Scenario:
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
     server: AnyServer = field(default_factory=RoundServer, metadata=ADDED_LATER)
     """How the server waits for clients: in synchronous rounds (`rounds`), or asynchronously with a buffer of updates
-    (`buffered_server`)."""
+    (`buffered`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: ScenarioOrigin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})

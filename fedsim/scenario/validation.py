@@ -37,7 +37,7 @@ from fedsim.scenario.tree import (
 from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 
 INVALID: Final = object()
-"""The result for a value that failed validation."""
+"""The marker that validation functions return for an invalid value."""
 
 ALLOW_NON_FINITE: Final = "allow infinity and NaN"
 """A type annotation marker that lets a float be infinite or NaN."""

@@ -68,7 +68,7 @@ def parse_document(data: bytes, file: str, source: SourceKind = "file") -> Docum
         return reject(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *location)
     problems = [_report_forbidden_character(text, match, file) for match in list(_FORBIDDEN.finditer(text))[:20]]
     # Remove the forbidden characters, so that the parser can continue and find further errors.
-    return _Composer(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
+    return _TreeBuilder(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
 
 
 def _get_line_and_column(data: bytes, offset: int) -> tuple[int, int]:
@@ -100,7 +100,9 @@ class _OpenCollection:
     broken: bool = False
 
 
-class _Composer:
+class _TreeBuilder:
+    """Builds a tree with source locations from the events of a YAML parser, and collects errors."""
+
     def __init__(self, file: str, source: SourceKind, problems: list[Problem]) -> None:
         self.file = file
         self.source = source
@@ -120,25 +122,25 @@ class _Composer:
         except _StopParsing:
             complete = False
         if not complete and self.open:
-            self.root = self._close(self.open[0])  # The part before the error is still validated.
+            self.root = self._build_collection(self.open[0])  # The part before the error is still validated.
         return Document(self.root, tuple(self.problems), complete)
 
     def _process_events(self, events: Iterable[Any]) -> None:
         documents = 0
         for event in events:
             if isinstance(event, yaml.ScalarEvent):
-                self._add(self._read_scalar(event), 1, event.anchor)
+                self._add_node(self._read_scalar(event), 1, event.anchor)
             elif isinstance(event, yaml.CollectionStartEvent):
-                self._start(event)
+                self._open_collection(event)
             elif isinstance(event, yaml.CollectionEndEvent):
                 collection = self.open.pop()
-                self._add(self._close(collection), collection.size, collection.anchor)
+                self._add_node(self._build_collection(collection), collection.size, collection.anchor)
             elif isinstance(event, yaml.AliasEvent):
                 self._resolve_alias(event)
             elif isinstance(event, yaml.DocumentStartEvent):
                 documents += 1
                 if documents > 1:
-                    self._report(
+                    self._report_problem(
                         self._locate_event(event),
                         "a second document starts here; a scenario file must hold only one YAML document",
                     )
@@ -147,12 +149,12 @@ class _Composer:
     def _locate_event(self, event: Any) -> SourceLocation:
         return SourceLocation(self.file, event.start_mark.line + 1, event.start_mark.column + 1, self.source)
 
-    def _report(self, location: SourceLocation, message: str, key: str = "") -> None:
+    def _report_problem(self, location: SourceLocation, message: str, key: str = "") -> None:
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(location.file, location.line, location.column, key, message))
 
-    def _stop(self, location: SourceLocation, message: str) -> None:
-        self._report(location, message)
+    def _abort_parsing(self, location: SourceLocation, message: str) -> None:
+        self._report_problem(location, message)
         raise _StopParsing
 
     def _format_current_key(self) -> str:
@@ -182,17 +184,17 @@ class _Composer:
         if event.tag in (None, "!") or event.tag in _PLAIN_TAGS:
             return True
         tag = event.tag.replace("tag:yaml.org,2002:", "!!")
-        self._report(
+        self._report_problem(
             self._locate_event(event),
             f"the tag {tag} is not allowed; a scenario may hold only plain values",
             self._format_current_key(),
         )
         return False
 
-    def _start(self, event: Any) -> None:
+    def _open_collection(self, event: Any) -> None:
         location = self._locate_event(event)
         if len(self.open) >= MAX_DEPTH:
-            self._stop(location, f"values are nested more than {MAX_DEPTH} deep")
+            self._abort_parsing(location, f"values are nested more than {MAX_DEPTH} deep")
         if event.anchor:
             # Marks it as unfinished: an alias to it from inside would recurse forever.
             self.anchors[event.anchor] = None
@@ -202,24 +204,24 @@ class _Composer:
     def _resolve_alias(self, event: Any) -> None:
         location = self._locate_event(event)
         if event.anchor not in self.anchors:
-            self._report(
+            self._report_problem(
                 location,
                 f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
                 self._format_current_key(),
             )
-            self._add(ScalarNode(UnreadableValue(), location), 1, None)
+            self._add_node(ScalarNode(UnreadableValue(), location), 1, None)
             return
         anchored = self.anchors[event.anchor]
         if anchored is None:
-            self._report(location, f"*{event.anchor} would contain itself", self._format_current_key())
-            self._add(ScalarNode(UnreadableValue(), location), 1, None)
+            self._report_problem(location, f"*{event.anchor} would contain itself", self._format_current_key())
+            self._add_node(ScalarNode(UnreadableValue(), location), 1, None)
         else:
-            self._add(anchored[0], anchored[1], None)
+            self._add_node(anchored[0], anchored[1], None)
 
-    def _add(self, node: Node, size: int, anchor: str | None) -> None:
+    def _add_node(self, node: Node, size: int, anchor: str | None) -> None:
         self.count += 1
         if self.count > MAX_VALUES:
-            self._stop(node.location, f"the file holds more than {MAX_VALUES:,} values")
+            self._abort_parsing(node.location, f"the file holds more than {MAX_VALUES:,} values")
         if anchor:
             self.anchors[anchor] = (node, size)
         if not self.open:
@@ -230,9 +232,9 @@ class _Composer:
         level.size += size
         # Written values count on both sides, so the difference is the repeated values.
         if level.size > self.count + MAX_ALIAS_EXPANSION:
-            self._stop(level.location, f"aliases repeat more than {MAX_ALIAS_EXPANSION:,} values here")
+            self._abort_parsing(level.location, f"aliases repeat more than {MAX_ALIAS_EXPANSION:,} values here")
 
-    def _close(self, collection: _OpenCollection) -> Node:
+    def _build_collection(self, collection: _OpenCollection) -> Node:
         if collection.broken:
             return ScalarNode(UnreadableValue(), collection.location)
         if not collection.mapping:
@@ -249,21 +251,23 @@ class _Composer:
             elif name in entries:
                 first = entries[name].key_location
                 text = f"this key was given already in line {first.line}; remove the duplicate"
-                self._report(key.location, text, ".".join(filter(None, [self._format_current_key(), name])))
+                self._report_problem(key.location, text, ".".join(filter(None, [self._format_current_key(), name])))
             else:
                 entries[name] = MappingEntry(key.location, value)
         for source in merged:
             if isinstance(source, MappingNode):
                 entries = {**source.entries, **entries}  # Explicit keys override merged keys.
             else:
-                self._report(source.location, "`<<` takes a mapping, or a list of mappings", self._format_current_key())
+                self._report_problem(
+                    source.location, "`<<` takes a mapping, or a list of mappings", self._format_current_key()
+                )
         return MappingNode(entries, collection.location)
 
     def _read_key_name(self, key: Node) -> str | None:
         if isinstance(key, ScalarNode) and isinstance(key.value, str):
             return key.value
         text = format_value(to_plain_value(key))
-        self._report(
+        self._report_problem(
             key.location,
             f"a key must be text, got {text}; put it in quotes to use it as text",
             self._format_current_key(),
@@ -278,10 +282,10 @@ class _Composer:
             mark, start = start, None
         location = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
         if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
-            self._report(location, f"values are nested more than {MAX_DEPTH} deep")
+            self._report_problem(location, f"values are nested more than {MAX_DEPTH} deep")
             return
         opened = f"; it starts in line {start.line + 1}" if start and mark and start.line != mark.line else ""
-        self._report(location, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")
+        self._report_problem(location, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")
 
 
 def _explain_syntax_error(problem: str, context: Any) -> str:

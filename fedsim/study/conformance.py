@@ -162,7 +162,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
 
 def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
     """Return the plugin category (strategy, codec, ...) of a name, or its reference if it is a Flower strategy."""
-    known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
+    known: dict[str, ExtensionPoint] = dict.fromkeys(participation.get_catalog(), PROCESSES)
     known |= dict.fromkeys((*strategies.get_catalog(), *corrections.get_catalog()), RULES)
     known |= {entry: CODECS for entry in codecs() if entry not in known}
     known |= {entry: WORK for entry, work in works().items() if work is not BuiltInTraining}

@@ -27,7 +27,7 @@ def listed(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[str]:
         ("metrics", metrics.get_catalog()),
         ("optimizers", optimizers.get_catalog()),
         ("server-optimizers", server.get_catalog()),
-        ("processes", participation.catalogue()),
+        ("processes", participation.get_catalog()),
         ("partitions", partitions.get_catalog()),
         ("laws", participation.get_probability_distributions()),
     ],
@@ -53,7 +53,7 @@ def test_all_categories_are_listed_by_default(capsys: pytest.CaptureFixture[str]
 
 
 def test_on_a_terminal_of_80_columns_no_line_is_longer() -> None:
-    for members in (strategies.get_catalog(), data.get_catalog(), models.get_catalog(), participation.catalogue()):
+    for members in (strategies.get_catalog(), data.get_catalog(), models.get_catalog(), participation.get_catalog()):
         lines = _format_table(members, 80, {})
         assert max(map(len, lines)) <= 80
         assert " ".join(" ".join(lines).split()) == " ".join(" ".join(_format_table(members, None, {})).split())

@@ -156,7 +156,7 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
     """Return a function that adds a module to a package, in a temporary folder."""
     catalogues = (
         strategies.get_catalog,
-        processes.catalogue,
+        processes.get_catalog,
         data.get_catalog,
         partitions.get_catalog,
         models.get_catalog,

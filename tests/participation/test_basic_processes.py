@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.participation import catalogue
+from fedsim.participation import get_catalog
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
@@ -53,7 +53,7 @@ def test_listed_cohorts_are_returned_sorted() -> None:
     assert Schedule(cohorts=((2, 0),)).process(EnvironmentInfo(seed=1, num_clients=3)).cohort(1).tolist() == [0, 2]
 
 
-@pytest.mark.parametrize("kind", catalogue().values(), ids=catalogue())
+@pytest.mark.parametrize("kind", get_catalog().values(), ids=get_catalog())
 def test_built_in_processes_inherit_modulation_and_selection(kind: type[Participation]) -> None:
     assert kind.process is Participation.process
     assert kind.build_base_process is not Participation.build_base_process

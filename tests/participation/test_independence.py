@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.core import EnvironmentInfo
-from fedsim.participation import catalogue, schedule_hash
+from fedsim.participation import get_catalog, schedule_hash
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import BetaProbabilities, TwoLevelProbabilities, UniformProbabilities
 from fedsim.participation.modulations.sine import Sine
@@ -202,7 +202,7 @@ def test_the_schedule_does_not_depend_on_strategy_engine_evaluation_or_local_wor
 
 
 def test_process_names_match_kinds_and_module_names() -> None:
-    for word, cls in catalogue().items():
+    for word, cls in get_catalog().items():
         assert cls.__dataclass_fields__["kind"].default == word
         assert cls.__module__ == f"fedsim.participation.processes.{word}"
         assert cls.__doc__

@@ -39,7 +39,7 @@ def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]
         "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.get_catalog),
         "client-work": ("client: {work: ...}", training_method.get_catalog),
         "codecs": ("uplink: {codec: ...}", compression.catalogue),
-        "processes": ("participation: {kind: ...}", participation.catalogue),
+        "processes": ("participation: {kind: ...}", participation.get_catalog),
         "sinks": ("metrics: {sinks: [...]}", sinks.discover_sink_configs),
         "laws": ("probabilities: {law: ...}", participation.get_probability_distributions),
     }

@@ -72,9 +72,9 @@ class _IdleClients:
         self._process = process
         self.varies_by_round = not isinstance(process, FullProcess)
         self._busy: set[int] = set()
-        self._load(1)
+        self._load_available_clients(1)
 
-    def _load(self, round: int) -> None:
+    def _load_available_clients(self, round: int) -> None:
         self.round = round
         available = self._process.cohort(round)
         self._available = np.zeros(self._process.num_clients, bool)
@@ -88,7 +88,7 @@ class _IdleClients:
     def advance(self, round: int) -> None:
         """Update the available clients to a later round of the participation process. Earlier rounds are ignored."""
         if self.varies_by_round and round > self.round:
-            self._load(round)
+            self._load_available_clients(round)
 
     def take(self, uniform: float) -> int:
         """Pick an idle client with a uniform random number in [0, 1), mark the client as busy, and return its ID."""
@@ -133,15 +133,15 @@ class _Simulation:
                 job = self._wait_for_job(len(arrived))
                 if job.loss or (limit is not None and self._version - job.version > limit):
                     dropped.append(job)
-                    self._release(job)
+                    self._free_slot(job)
                     self._count_failure(job.loss or "stale", len(arrived))
                 else:
                     arrived.append(job)
                     self._failures.clear()
                     if self._server.refill == "arrival":
-                        self._release(job)
+                        self._free_slot(job)
             for job in arrived if self._server.refill == "step" else ():
-                self._release(job)
+                self._free_slot(job)
             self._version += 1
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
             self._dispatched, self._repeats = [], Counter()
@@ -153,7 +153,7 @@ class _Simulation:
             idle.advance(floor(self._now / round_s) + 1)
         while True:
             while self._free_slots and idle.size:
-                self._dispatch()
+                self._start_job()
             next_round_s = idle.round * round_s if self._free_slots and idle.varies_by_round else inf
             if self._running and self._running[0][0] <= next_round_s:
                 self._now, _, job = heappop(self._running)
@@ -163,7 +163,7 @@ class _Simulation:
             self._now = max(self._now, next_round_s)
             idle.advance(idle.round + 1)
 
-    def _dispatch(self) -> None:
+    def _start_job(self) -> None:
         number, uniform, factor, loss = next(self._draws)
         client = self._idle.take(uniform)
         seconds, deadline_s = self._schedule.durations.item(client) * factor, self._schedule.clock.deadline_s
@@ -175,7 +175,7 @@ class _Simulation:
         self._dispatched.append(job)
         heappush(self._running, (job.end_s, client, job))
 
-    def _release(self, job: Job) -> None:
+    def _free_slot(self, job: Job) -> None:
         self._idle.release(job.client)
         self._free_slots += 1
 

@@ -104,7 +104,7 @@ def build_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
         rows += [("staleness, median, 95th percentile, maximum", f"{median:,}, {high:,}, {maximum:,}")]
     distance = summary["objective_tv"]
     value = "unknown: the weights depend on the updates' values" if distance is None else f"{distance:.3g}"
-    return [*rows, ("distance from the target objective", value)]
+    return [*rows, ("bias of the clients' aggregation weights", value)]
 
 
 def build_client_speed_table(

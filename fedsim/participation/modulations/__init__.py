@@ -11,14 +11,14 @@ from fedsim.participation.modulations.config import Modulation
 
 
 @cache
-def catalogue() -> dict[str, type[Modulation]]:
+def get_catalog() -> dict[str, type[Modulation]]:
     """Return the config classes of the built-in patterns for `participation.modulate`, by name.
 
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['interleaved', 'sine', 'staircase']
     """
     return discover_config_classes(__name__, __path__, "kind")
 
 
-AnyModulation = Annotated[Modulation, OneOf("kind", catalogue)]
+AnyModulation = Annotated[Modulation, OneOf("kind", get_catalog)]
 """The type of `participation.modulate`: any subclass of `Modulation`, selected by its `kind`."""

@@ -12,7 +12,7 @@ from fedsim.participation.plugin import EXTENSION_POINT
 
 
 @cache
-def catalogue() -> dict[str, type[Participation]]:
+def get_catalog() -> dict[str, type[Participation]]:
     """Return the built-in participation processes.
 
     Returns
@@ -21,11 +21,11 @@ def catalogue() -> dict[str, type[Participation]]:
 
     Examples
     --------
-    >>> catalogue()["uniform"](size=10).size
+    >>> get_catalog()["uniform"](size=10).size
     10
     """
     return discover_config_classes(__name__, __path__, "kind")
 
 
-AnyParticipation = Annotated[Participation, OneOf("kind", catalogue, EXTENSION_POINT)]
+AnyParticipation = Annotated[Participation, OneOf("kind", get_catalog, EXTENSION_POINT)]
 """The type of the `participation:` section: any built-in or user-defined process, selected by its `kind`."""

@@ -60,7 +60,7 @@ class Schedule(Participation):
     def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
         if self.file is not None and self.cohorts is None:
-            saved, problem = self._read(world)
+            saved, problem = self._read_schedule_file(world)
             if saved is None:
                 raise ScenarioError(f"participation.file: {problem}")
             return ScheduleFileProcess(saved)
@@ -85,7 +85,7 @@ class Schedule(Participation):
                 allowed = f"clients are numbered 0 to {world.num_clients - 1}"
                 yield f"cohorts.{index}", f"client {client} does not exist ({allowed})"
         if self.file is not None:
-            _, problem = self._read(world)
+            _, problem = self._read_schedule_file(world)
             yield from () if problem is None else [("file", problem)]
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
@@ -93,11 +93,11 @@ class Schedule(Participation):
         if self.cohorts is not None:
             empty = not any(self.cohorts[:rounds])
         else:
-            saved, _ = self._read(world)
+            saved, _ = self._read_schedule_file(world)
             empty = saved is not None and not saved.matrix[:rounds].any()
         return "every listed cohort is empty" if empty else None
 
-    def _read(self, world: EnvironmentInfo) -> tuple[SavedSchedule | None, str | None]:
+    def _read_schedule_file(self, world: EnvironmentInfo) -> tuple[SavedSchedule | None, str | None]:
         """Read the schedule file. Return (schedule, None) on success, and (None, error message) otherwise."""
         path = resolve_path(str(self.file), world.folder)
         try:

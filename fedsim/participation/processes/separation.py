@@ -60,10 +60,10 @@ class SeparationProcess:
         if round < self._round:
             self._restart()
         while self._round < round:
-            self._step()
+            self._advance_one_round()
         return self._cohort.copy()
 
-    def _step(self) -> None:
+    def _advance_one_round(self) -> None:
         now = self._round + 1
         available = self.inner.cohort(now)
         eligible = available[now - self._last[available] >= self.rounds]

@@ -61,7 +61,7 @@ class ScheduleSummary:
 
     @property
     def rounds(self) -> int:
-        """The number of rounds."""
+        """The number of rounds that the statistics cover."""
         return len(self.cohort_sizes)
 
     @property

@@ -26,7 +26,7 @@ FLOAT32_MAX = 3.4028234663852886e38
 FLOAT32_MIN_POSITIVE = 2.0**-149
 """The smallest positive float32. Values up to half of it round to zero."""
 _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
-"""Keys whose values are never converted to float32."""
+"""The config keys whose values stay in float64, and so need no check of the float32 range."""
 
 
 def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
