@@ -242,7 +242,7 @@ class _LoadedWork:
         values = _convert_to_array(returned)
         if values is None or values.ndim != 1 or not callable(getattr(self._user_object, "restore", None)):
             raise PluginError(
-                f"{self._location}: to send Work(scalars=...), the scalars must be a 1-D array, and the class "
+                f"{self._location}: to send scalars instead of an update, return them as a 1-D array. The class "
                 "must define a `restore` method that rebuilds the update from them"
             )
         sent = values.astype(np.float32)
@@ -287,8 +287,8 @@ class _LoadedWork:
         """
         if not isinstance(returned, LocalTrainingResult):
             raise PluginError(
-                f"{self._location}: must return fedsim.Work(delta or module, metrics, state), but returned a "
-                f"{type(returned).__name__}"
+                f"{self._location}: `train` must return fedsim.LocalTrainingResult(delta or module, metrics, state), "
+                f"but returned a {type(returned).__name__}"
             )
         try:
             state = None if returned.state is None else serialize_state(returned.state)
@@ -351,7 +351,7 @@ class _LoadedWork:
             if missing := [name for name in self._model.find_changing_buffers(x) if name not in named]:
                 raise PluginError(
                     f"{self._location}: trained a different module than it was given, and returned a delta without "
-                    f"{missing[0]}, a buffer that changes in training; return the trained module, Work(net), or the "
+                    f"{missing[0]}, a buffer that changes in training; return the trained module, or the "
                     "differences of its whole state_dict, or set model.buffers: frozen to keep the buffers fixed"
                 )
         starts = np.cumsum((0, *buffer_layout.sizes))

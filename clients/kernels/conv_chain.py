@@ -180,7 +180,7 @@ def _has_hooks(module: nn.Module) -> bool:
     """Return whether a layer or a parameter has a PyTorch hook, which the hand-written passes would not call."""
     kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
-    # The hooks of `calling` leave a tensor as it is.
+    # fedsim's own hooks, which adapt dict inputs and outputs, leave a tensor unchanged.
     on_layers = any(getattr(hook, "__module__", None) != input_output_hooks.__name__ for hook in hooks)
     return on_layers or any(weight._backward_hooks for weight in module.parameters())
 

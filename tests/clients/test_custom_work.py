@@ -309,7 +309,7 @@ def test_a_delta_may_omit_constant_buffers() -> None:
 
 def test_a_delta_that_loses_the_statistics_of_a_copy_is_rejected() -> None:
     custom = trainer(Copied(parameters), model=Normalised())
-    with pytest.raises(PluginError, match=r"norm\.running_mean.*Work\(net\)"):
+    with pytest.raises(PluginError, match=r"norm\.running_mean.*model\.buffers"):
         list(custom.train_lanes(custom.create_initial_model(), np.array([5]), 1))
 
 

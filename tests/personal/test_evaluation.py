@@ -51,7 +51,7 @@ class KeepsHead:
                     weight -= batches.lr * weight.grad
         head = {name: value.clone() for name, value in module[-1].state_dict().items()}
         module[-1].load_state_dict(first)
-        return fedsim.Work(module, {"id": client}, {"head": head, "client": client})
+        return fedsim.LocalTrainingResult(module, {"id": client}, {"head": head, "client": client})
 
 
 class Personalizes(KeepsHead):
