@@ -159,7 +159,7 @@ def draw_batches(
     completed_rounds : the number of rounds in which each client has taken part, for `carry_batches`. None means 0.
     """
     if not work.carry_batches and (counts == counts[0]).all():
-        return _draw_equal_sized(work, seed, round, clients, counts)
+        return _draw_equal_sized_batches(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if completed_rounds is None else completed_rounds
     starts, sizes, offsets, first = _cut_into_batches(
         work, counts, carried if work.carry_batches else np.zeros_like(counts)
@@ -183,7 +183,7 @@ def _get_first_round(round: int | Integers) -> int:
     return int(round[0]) if isinstance(round, np.ndarray) else round
 
 
-def _draw_equal_sized(
+def _draw_equal_sized_batches(
     work: LocalTrainingConfig, seed: int, round: int | Integers, clients: Integers, counts: Integers
 ) -> Batches:
     """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""

@@ -49,7 +49,7 @@ class _BufferedStateStore(ClientStateStore):
     A later training pass sees what the earlier passes of the same server step wrote.
     """
 
-    def open_step(self, step: int) -> None:
+    def begin_server_step(self, step: int) -> None:
         """Start a server step. Writes of earlier steps are committed, and those of an earlier attempt are discarded."""
         super().begin_round(step)
 
@@ -102,9 +102,9 @@ class BufferedNode(Node):
         began, task, work = perf_counter(), started.task, started.task.buffered
         assert work is not None, "a buffered server sends buffered work"
         self._step = task.round
-        super()._open_memories(task.round)
+        super()._begin_round_in_stores(task.round)
         if isinstance(self.states, _BufferedStateStore):
-            self.states.open_step(task.round)
+            self.states.begin_server_step(task.round)
         failed = self._train_early_jobs(work, task.crashed)
         reply = Reply(self.index, task.round, _NO_CLIENTS, {}, seconds={"train": perf_counter() - began})
         groups = _group_jobs(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat)) or [[]]
@@ -136,7 +136,7 @@ class BufferedNode(Node):
                 part = self._select_arrivals(task, np.array([position]), _NO_CLIENTS, last=False)
                 super().train_single_client(_build_task_for_version(part, job, work), client)
 
-    def _open_memories(self, round: int) -> None:
+    def _begin_round_in_stores(self, round: int) -> None:
         """Do nothing, because `finish_task` starts the write transaction once for the whole server step."""
 
     def _get_sending_round(self, task: Task) -> int:

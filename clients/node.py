@@ -141,9 +141,9 @@ class Node:
         return self.finish_task(self.begin_task(task))
 
     def begin_task(self, task: Task) -> StartedTask:
-        """Prepare a round's training task.
+        """Prepare a round's training task, so that its clients can be batched with those of other nodes.
 
-        Until `finish_task`, its clients can be batched with those of other nodes.
+        Call `finish_task` to complete it.
         """
         began = perf_counter()
         task = self._begin_round(task)
@@ -196,7 +196,9 @@ class Node:
         lengths = self.trainer.layout.size, self.trainer.layout.buffers.size
         sums = {name: task.sums[name].build_node_reply(total, *lengths) for name, total in totals.items()}
         failures = (
-            outcome.failures if task.offline is None else outcome.failures + self._train_offline(started, task.offline)
+            outcome.failures
+            if task.offline is None
+            else outcome.failures + self._train_absent_clients(started, task.offline)
         )
         return Reply(
             node=self.index,
@@ -209,7 +211,7 @@ class Node:
             scalars=tuple(self._scalars),
         )
 
-    def _train_offline(self, started: StartedTask, clients: Ids) -> tuple[Failure, ...]:
+    def _train_absent_clients(self, started: StartedTask, clients: Ids) -> tuple[Failure, ...]:
         """Train clients that do not take part in this round and send nothing. Return their failures.
 
         They run the strategy's client hooks only if the hooks ask for it. Other hooks assume that the server has seen
@@ -411,7 +413,7 @@ class Node:
 
     def _begin_round(self, task: Task) -> Task:
         """Start the task's round in all stores of client state, and return the task with its vectors on the device."""
-        self._open_memories(task.round)
+        self._begin_round_in_stores(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
             model, offset = task.params[: self.memories[OWN_MODEL].size], task.instructions.shared.get(OWN_MODEL_OFFSET)
             self.memories[OWN_MODEL].overwrite(
@@ -426,7 +428,7 @@ class Node:
         order = replace(task.instructions, shared=shared) if shared else task.instructions
         return replace(task, params=self.device.move_array_cached("model", task.params), instructions=order)
 
-    def _open_memories(self, round: int) -> None:
+    def _begin_round_in_stores(self, round: int) -> None:
         for memory in self.memories.values():
             memory.begin_round(round)
 

@@ -365,12 +365,12 @@ class Trainer:
         module, losses = self._loaded.module, np.zeros(len(clients))
         with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
             for row in np.flatnonzero(self._counts[clients]):
-                x, y = self._all_examples(clients[row])
+                x, y = self._read_all_examples(clients[row])
                 generators.seed_from_key(rng.derive_key(self._seed, "draws"), self._device)
                 losses[row] = self._loss.compute_batch_mean(module(x), y)
         return losses
 
-    def _all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
+    def _read_all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self._examples is None:
             self._examples = create_example_source(self._data, self._device)
         x, y = self._examples.gather_examples(np.array([client]), np.arange(self._counts[client])[None])
@@ -408,7 +408,7 @@ class Trainer:
             self._fisher_module.to(self._device)
         fisher = np.zeros(deltas.shape, np.float32, like=deltas)
         for row in np.flatnonzero(self._counts[clients]):
-            x, _ = self._all_examples(clients[row])
+            x, _ = self._read_all_examples(clients[row])
             local = copy_to_tensor(params[: self.layout.size] + deltas[row], self._device)
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)

@@ -61,7 +61,7 @@ class UplinkSettings:
         """The names of the additional vectors that each client must store for error feedback.
 
         >>> from fedsim.compression.sign import Sign
-        >>> UplinkSettings(Sign(feedback="ef14"), 0).feedback_memory_names, UplinkSettings(Sign(), 0).feedback_memory_names
+        >>> tuple(UplinkSettings(codec, 0).feedback_memory_names for codec in (Sign(feedback="ef14"), Sign()))
         (('uplink.delta',), ())
         """
         return (ERROR_MEMORY_PREFIX + DELTA,) if self.codec.feedback == "ef14" else ()

@@ -242,8 +242,8 @@ class _LoadedWork:
         values = _convert_to_array(returned)
         if values is None or values.ndim != 1 or not callable(getattr(self._user_object, "restore", None)):
             raise PluginError(
-                f"{self._location}: to send scalars instead of an update, return them as a 1-D array. The class "
-                "must define a `restore` method that rebuilds the update from them"
+                f"{self._location}: to send scalars instead of an update, return them as a 1-D array, and "
+                "define a `restore` method that rebuilds the update from them"
             )
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():

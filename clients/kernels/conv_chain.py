@@ -77,7 +77,7 @@ _NO_OPS = frozenset({nn.Identity, store_channels_last, "contiguous", "float"})
 _SIZE = frozenset({"size", getattr})
 
 
-class _NoChainError(Exception):
+class _UnsupportedModuleError(Exception):
     """The module uses an operation that the `convolution` kernel does not support."""
 
 
@@ -94,10 +94,10 @@ class _RejectTensorsMode(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Run a PyTorch call that has no tensor among its arguments, and raise `_NoChainError` for any other call."""
+        """Run a PyTorch call that has no tensor among its arguments, and raise `_UnsupportedModuleError` for any other call."""
         for value in (*args, *(kwargs or {}).values()):
             if any(isinstance(item, Tensor) for item in (value if isinstance(value, list | tuple) else [value])):
-                raise _NoChainError
+                raise _UnsupportedModuleError
         return func(*args, **(kwargs or {}))
 
 
@@ -163,7 +163,7 @@ def _build_chain(module: nn.Module, x: Tensor) -> LayerChain:
         graph = trace(module)
     reader = _GraphReader(module, graph)
     if generators.has_drawn_since_seeding(_TRIAL_SEED):  # The graph holds the outcome of a draw as a constant.
-        raise _NoChainError
+        raise _UnsupportedModuleError
     reader.run(x.clone())
     chain = _reorder_layers(reader.layers, reader.images, list_trainable_parameters(module))
     generators.seed_from_key(_TRIAL_SEED)
@@ -172,7 +172,7 @@ def _build_chain(module: nn.Module, x: Tensor) -> LayerChain:
     )
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
     if not close or not torch.equal(rng_state, torch.get_rng_state()):
-        raise _NoChainError
+        raise _UnsupportedModuleError
     return chain
 
 
@@ -204,18 +204,18 @@ class _GraphReader(fx.Interpreter):
         tensors = [node for node in n.all_input_nodes if isinstance(self.env[node], Tensor)]
         if not isinstance(result, Tensor):  # Arithmetic on sizes is allowed, because only a reshape can use it.
             if n.op == "output" or (tensors and n.target not in _SIZE):
-                raise _NoChainError
+                raise _UnsupportedModuleError
             return result
         if self._last is None and n.op == "placeholder":
             self._last = n
             return result
         # Each operation must take the previous result as its first argument, and no other tensor.
         if tensors != [self._last] or n.args[0] is not self._last or self._last in n.args[1:]:
-            raise _NoChainError
+            raise _UnsupportedModuleError
         if n.op != "output":
             self.layers += self._translate_operation(n, self.env[tensors[0]], result)
         elif self._unused:
-            raise _NoChainError
+            raise _UnsupportedModuleError
         self._last = n
         return result
 
@@ -224,11 +224,11 @@ class _GraphReader(fx.Interpreter):
         part = self.fetch_attr(str(node.target)) if node.op == "call_module" else None
         kind = node.target if part is None else type(part)
         if len(x) != len(y) or y.dtype != torch.float32 or "forward" in getattr(part, "__dict__", ()):
-            raise _NoChainError
+            raise _UnsupportedModuleError
         if kind in _RESHAPE:
             yield Reshape(tuple(y.shape[1:]))
         elif len(node.all_input_nodes) > 1:  # The operation depends on a size, perhaps that of the batch.
-            raise _NoChainError
+            raise _UnsupportedModuleError
         elif type(part) is nn.Linear and x.ndim == 2:
             yield Dense(
                 self._claim_parameter(part.weight), None if part.bias is None else self._claim_parameter(part.bias)
@@ -236,7 +236,7 @@ class _GraphReader(fx.Interpreter):
         elif type(part) is nn.Conv2d and x.ndim == 4 and part.padding_mode == "zeros":
             left, right, above, below = part._reversed_padding_repeated_twice
             if (left, above) != (right, below):
-                raise _NoChainError
+                raise _UnsupportedModuleError
             weight = self._claim_parameter(part.weight)
             self.images[weight] = tuple(x.shape[1:])
             yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
@@ -257,7 +257,7 @@ class _GraphReader(fx.Interpreter):
         ):
             yield AutogradLayer(part or _bind_arguments(node))
         elif kind not in _NO_OPS:
-            raise _NoChainError
+            raise _UnsupportedModuleError
 
     def _claim_parameter(self, weight: Tensor) -> int:
         """Return the index of a trainable parameter and mark it as used.
@@ -265,7 +265,7 @@ class _GraphReader(fx.Interpreter):
         A frozen or reused parameter aborts tracing.
         """
         if id(weight) not in self._unused:
-            raise _NoChainError
+            raise _UnsupportedModuleError
         return self._unused.pop(id(weight))
 
 
@@ -305,7 +305,7 @@ def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], wei
     The choice depends only on shapes.
     """
     if not images:
-        raise _NoChainError
+        raise _UnsupportedModuleError
     for depth in range(len(layers)):
         # Pooling first leaves a quarter of the entries to the layers that it passes.
         while layers[depth] == Pool2x2() and depth and _commutes_with_max_pool(layers[depth - 1]):

@@ -176,8 +176,8 @@ class Pool2x2:
         x = to_channels_last(x)
         if self.mean:
             return AutogradLayer(lambda x: functional.avg_pool2d(x, 2))(x, state)
-        y, indices = _pool(x)
-        return y, lambda error: _unpool(error, x, indices)
+        y, indices = _max_pool_2x2(x)
+        return y, lambda error: _backpropagate_max_pool(error, x, indices)
 
 
 @dataclass(frozen=True)
@@ -261,12 +261,14 @@ class PooledConvolution:
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
         weight = to_channels_last(_pad_axis(weight, 0, -filters % _SIMD_WIDTH))
         unpooled = layer.convolve(x, weight)
-        y, indices = _pool(unpooled)
+        y, indices = _max_pool_2x2(unpooled)
 
         def backward(error: Tensor) -> Tensor:
             error = _pad_axis(error, 1, -filters % _SIMD_WIDTH)
             wanted = not layer.is_first, not self.sparse
-            input_gradient, gradient = layer.compute_gradients(_unpool(error, unpooled, indices), x, weight, wanted)
+            input_gradient, gradient = layer.compute_gradients(
+                _backpropagate_max_pool(error, unpooled, indices), x, weight, wanted
+            )
             if self.sparse:
                 gradient = self._compute_sparse_gradient(error, indices, x, weight.shape)
             state.gradients[layer.weight] = gradient[:filters]
@@ -365,7 +367,7 @@ class WindowPool:
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples
         x, strides = (
-            _restride(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
+            _ensure_strides(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
             (*[size] * len(state.lane_shape), *inner),
         )
         if self.mean or not state.training:
@@ -374,11 +376,11 @@ class WindowPool:
             return y, lambda error: torch.empty_like(x).copy_(error / 4)
         # As a 2x2 image with very many channels, the windows use PyTorch's vectorized pooling and its rule for ties.
         image = x.as_strided((clients, size, 2, 2), (4 * size, 1, 2 * size, size))
-        y, indices = _pool(image)
+        y, indices = _max_pool_2x2(image)
 
         def backward(error: Tensor) -> Tensor:
-            error = _restride(error, strides).as_strided(y.shape, y.stride())
-            return _unpool(error, image, indices).as_strided(x.shape, x.stride())
+            error = _ensure_strides(error, strides).as_strided(y.shape, y.stride())
+            return _backpropagate_max_pool(error, image, indices).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
 
@@ -387,7 +389,7 @@ BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, Window
 """The types of layers that can train several clients in one batched operation."""
 
 
-def _restride(x: Tensor, strides: tuple[int, ...]) -> Tensor:
+def _ensure_strides(x: Tensor, strides: tuple[int, ...]) -> Tensor:
     """Return `x` with the given strides, and copy it only if it has others."""
     return x if x.stride() == strides else torch.empty_strided(x.shape, strides).copy_(x)
 
@@ -450,13 +452,13 @@ def as_pair(value: int | Sequence[int]) -> Pair:
     return (value, value) if isinstance(value, int) else (value[0], value[-1])
 
 
-def _pool(x: Tensor) -> tuple[Tensor, Tensor]:
+def _max_pool_2x2(x: Tensor) -> tuple[Tensor, Tensor]:
     """Apply 2x2 max pooling to channels-last images. Return the maxima and their flat indices within each image."""
     y, indices = aten.max_pool2d_with_indices.default(x, (2, 2))
     return y, indices
 
 
-def _unpool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
+def _backpropagate_max_pool(error: Tensor, x: Tensor, indices: Tensor) -> Tensor:
     """Run the backward pass of 2x2 max pooling: route each gradient to the position of its maximum in `x`."""
     geometry = (2, 2), (2, 2), (0, 0), (1, 1), False
     spread: Tensor = aten.max_pool2d_with_indices_backward.default(to_channels_last(error), x, *geometry, indices)

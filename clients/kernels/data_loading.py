@@ -245,7 +245,7 @@ def iterate_client_batches(
         for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * padded_size, k * padded_size + size)
             # A lazy batch is already a new allocation, and large images are slow to copy.
-            is_fresh = _is_lazy(source) and x.shape[1] == size and augment is None
+            is_fresh = _is_lazy_dataset(source) and x.shape[1] == size and augment is None
             yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
@@ -262,13 +262,13 @@ class _BatchBlock(NamedTuple):
     steps: slice
 
 
-def _is_lazy(source: ExampleSource) -> bool:
+def _is_lazy_dataset(source: ExampleSource) -> bool:
     return isinstance(source, GatheringSource) and isinstance(source.seeded_data, LazyData)
 
 
 def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
     """Divide a round's local steps into ranges whose batches are loaded in one call. Lazy data load step by step."""
-    chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
+    chunk = 1 if _is_lazy_dataset(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 

@@ -43,9 +43,9 @@ def call_step_hook(
     def compute_gradient(points: Rows) -> Rows:
         loss, gradients = differentiate(split(points))
         losses.append(loss)
-        return _flatten(gradients)
+        return _flatten_per_client(gradients)
 
-    replacement = hook(LocalStep(rows, _flatten(stacked.weights), update.rate, compute_gradient))
+    replacement = hook(LocalStep(rows, _flatten_per_client(stacked.weights), update.rate, compute_gradient))
     if replacement is None:
         return None
     with torch.no_grad():
@@ -53,7 +53,7 @@ def call_step_hook(
     return losses[0] if losses else differentiate(tuple(weight.clone() for weight in stacked.weights))[0]
 
 
-def _flatten(tensors: Sequence[Tensor]) -> Rows:
+def _flatten_per_client(tensors: Sequence[Tensor]) -> Rows:
     """Concatenate tensors that have a leading client axis into one flat vector per client."""
     return as_array(torch.cat([tensor.detach().to_dense().reshape(len(tensor), -1) for tensor in tensors], dim=1))
 

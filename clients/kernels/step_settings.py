@@ -1,4 +1,4 @@
-"""The settings of one local step: gradient clipping, the proximal term, weight decay and the optimizer.
+"""The settings of one local training step: gradient clipping, the proximal term, weight decay and the optimizer.
 
 For one client in one local step, let g be the gradient of the batch's mean loss, and w0 the round's initial weights:
 

@@ -98,7 +98,7 @@ class PhaseTrainers:
         for lane, adjustments, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
             combined = phase.merge_adjustments(adjustments, rows)
-            parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _constant(combined)))
+            parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _make_constant_builder(combined)))
         results = []
         for result in train_joined_lanes(parts, batcher):
             if isinstance(result, Exception):
@@ -128,5 +128,5 @@ def list_lane_slices(lanes: Sequence[Lane]) -> list[slice]:
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 
 
-def _constant(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
+def _make_constant_builder(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
     return lambda _: adjustments

@@ -147,8 +147,8 @@ class PersonalTrainer(Trainer, CompositeKernel):
         states, seen = self._read_states(clients)
         parts = self._state_layout.unpack(states)
         models, size = self._assemble_models(params, parts[PRIVATE_TENSORS]), self.segments.full_layout.size
-        state = {name: self._export(parts[name]) for name in self._state_layout.method_vector_names}
-        evaluated = self.method.get_evaluation_params(self._export(models[:, :size]), state)
+        state = {name: self._prepare_for_method(parts[name]) for name in self._state_layout.method_vector_names}
+        evaluated = self.method.get_evaluation_params(self._prepare_for_method(models[:, :size]), state)
         if getattr(evaluated, "shape", None) != (len(clients), size):
             raise PluginError(f"{self.method.method}: `model` must return an array of shape {(len(clients), size)}")
         models[:, :size] = evaluated
@@ -158,7 +158,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
 
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return each client's gradient over all its examples, with respect to the shared parameters only."""
-        starts = self._assemble_starts(params, self._read_private(clients))
+        starts = self._assemble_starting_models(params, self._read_private_tensors(clients))
         return self.segments.extract(self.full_model_trainer.compute_full_gradients(starts, clients, round), "shared")
 
     def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
@@ -168,7 +168,9 @@ class PersonalTrainer(Trainer, CompositeKernel):
         self.memory.commit()  # This runs between two rounds, when the writes of the last round are still pending.
         single_clients = (clients[row : row + 1] for row in range(len(clients)))
         losses = [
-            self.full_model_trainer.compute_losses(self._assemble_models(params, self._read_private(client))[0], client)
+            self.full_model_trainer.compute_losses(
+                self._assemble_models(params, self._read_private_tensors(client))[0], client
+            )
             for client in single_clients
         ]
         return np.concatenate([np.zeros(0), *losses])
@@ -200,7 +202,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
         """
         assert optimizer_state is None, "only gossip keeps optimizer states, and gossip is not personalized"
         run = partial(self._phases.train, clients, round, self._extend_to_full_model(adjustments), custom_inputs)
-        return self._apply_method(run, params, self._read_states(clients)[0], round)
+        return self._run_personalization_method(run, params, self._read_states(clients)[0], round)
 
     def train_together(
         self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
@@ -219,16 +221,16 @@ class PersonalTrainer(Trainer, CompositeKernel):
             shapes = [(len(lane.clients), self.layout.total_size) for lane in lanes]
             starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
         run = partial(self._phases.train_together, lanes, [*map(self._extend_to_full_model, lane_adjustments)], batcher)
-        result = self._apply_method(run, starts, states, lanes[0].round)
+        result = self._run_personalization_method(run, starts, states, lanes[0].round)
         return [result.select_clients(rows) for rows in list_lane_slices(lanes)]
 
-    def _apply_method(
+    def _run_personalization_method(
         self, run: Callable[[TrainingPhase], LaneResult], starts: Parameters, states: Rows, round: int
     ) -> LaneResult:
         """Call the personalization method's `train`, given the clients' shared parameters and their personal states."""
         parts = self._state_layout.unpack(states)
-        start = self._assemble_starts(starts, parts[PRIVATE_TENSORS])
-        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._export)
+        start = self._assemble_starting_models(starts, parts[PRIVATE_TENSORS])
+        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._prepare_for_method)
         self.method.train(lane)
         result, parts = lane.finish()
         states = self._state_layout.pack(parts, len(states))
@@ -255,7 +257,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
             rows[positions] = stored
         return rows, seen
 
-    def _read_private(self, clients: Ids) -> Rows:
+    def _read_private_tensors(self, clients: Ids) -> Rows:
         return self._state_layout.unpack(self._read_states(clients)[0])[PRIVATE_TENSORS]
 
     def _assemble_models(self, shared: Parameters, private: Rows) -> Rows:
@@ -266,7 +268,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
         self.segments.insert(whole, "frozen", self._frozen)
         return whole
 
-    def _assemble_starts(self, shared: Parameters, private: Rows) -> Rows:
+    def _assemble_starting_models(self, shared: Parameters, private: Rows) -> Rows:
         """Return the clients' full starting models: one row per client, or one vector if all are equal."""
         if self.segments.is_fully_shared:
             return shared
@@ -298,6 +300,6 @@ class PersonalTrainer(Trainer, CompositeKernel):
             adjustments = replace(adjustments, adaptive_lr=replace(adjustments.adaptive_lr, server_update=last))
         return adjustments if adjustments.shift is None else replace(adjustments, shift=pad(adjustments.shift))
 
-    def _export(self, rows: Rows) -> Rows:
+    def _prepare_for_method(self, rows: Rows) -> Rows:
         """Prepare an array for the personalization method. A custom method gets a NumPy copy, which it may modify."""
         return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows

@@ -30,9 +30,9 @@ class NoCompression(Codec):
         return True
 
     def get_variance_bound(self, size: int) -> float:
-        """Return the variance bound omega, which is 0 without compression."""
+        """Return the variance of the compression error, which is 0 without compression."""
         return 0.0
 
     def get_contraction_factor(self, size: int) -> float:
-        """Return the contraction factor, which is 1 without compression."""
+        """Return the fraction of a vector's squared norm that is preserved, which is 1 without compression."""
         return 1.0

@@ -38,7 +38,7 @@ class RandK(Codec):
         return sparse
 
     def count_bytes(self, size: int) -> int:
-        """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
+        """Return the compressed size: 8 bytes per kept entry, or 4 if all are kept and no indices are needed."""
         num_kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 

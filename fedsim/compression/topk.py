@@ -39,7 +39,7 @@ class TopK(Codec):
         return np.where(above, vector, vector.dtype.type(0))
 
     def count_bytes(self, size: int) -> int:
-        """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
+        """Return the compressed size: 8 bytes per kept entry, or 4 if all are kept and no indices are needed."""
         num_kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 

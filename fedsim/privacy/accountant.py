@@ -97,13 +97,13 @@ def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
 def _compute_fixed_size_rdp(order: float, share: float, ratio: float) -> float:
     """Return the Renyi privacy cost of one round in which a fixed number of clients is sampled without replacement."""
     below, fraction = int(order), order - int(order)
-    moment = _fixed_log_moment(below, share, ratio)
+    moment = _compute_fixed_size_moment(below, share, ratio)
     if fraction:
-        moment = (1 - fraction) * moment + fraction * _fixed_log_moment(below + 1, share, ratio)
+        moment = (1 - fraction) * moment + fraction * _compute_fixed_size_moment(below + 1, share, ratio)
     return moment / (order - 1)
 
 
-def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
+def _compute_fixed_size_moment(order: int, share: float, ratio: float) -> float:
     """Return (order - 1) times the Renyi privacy cost of sampling a fixed number of clients, for an integer order."""
     if order == 1:
         return 0.0
