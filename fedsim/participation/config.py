@@ -11,7 +11,12 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import derive_key
-from fedsim.participation.distributions import ProbabilityDistribution
+from fedsim.participation.distributions import (
+    Probabilities,
+    ProbabilityDistribution,
+    check_probabilities,
+    check_probabilities_for_clients,
+)
 from fedsim.participation.modulations import AnyModulation
 from fedsim.participation.modulations.config import Modulation
 from fedsim.participation.select import ClientSelection
@@ -137,6 +142,21 @@ class Participation(ABC):
         problems = [*self.find_problems(), *self.find_problems_in(world)]
         if problems:
             raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in problems))
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParticipationWithProbabilities(Participation):
+    """Base class for participation processes that are configured with one probability per client."""
+
+    probabilities: Probabilities
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (key, error message) for participation probabilities outside (0, 1]."""
+        yield from check_probabilities(self.probabilities)
+
+    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
+        yield from check_probabilities_for_clients(self.probabilities, world)
 
 
 def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:

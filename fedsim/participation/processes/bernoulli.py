@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar, Literal
@@ -12,11 +11,9 @@ import numpy as np
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, draw_round_uniforms
-from fedsim.participation.config import Participation
+from fedsim.participation.config import ParticipationWithProbabilities
 from fedsim.participation.distributions import (
     Probabilities,
-    check_probabilities,
-    check_probabilities_for_clients,
     resolve_probabilities,
 )
 
@@ -49,7 +46,7 @@ class BernoulliProcess:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bernoulli(Participation):
+class Bernoulli(ParticipationWithProbabilities):
     """Each client takes part with its own probability, independently in every round."""
 
     kind: Literal["bernoulli"] = "bernoulli"
@@ -61,11 +58,3 @@ class Bernoulli(Participation):
         """Build the process that samples each client independently in each round."""
         self.raise_if_invalid(world)
         return BernoulliProcess(world.seed, resolve_probabilities(self.probabilities, world))
-
-    def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for participation probabilities outside (0, 1]."""
-        yield from check_probabilities(self.probabilities)
-
-    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
-        yield from check_probabilities_for_clients(self.probabilities, world)

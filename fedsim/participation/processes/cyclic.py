@@ -14,11 +14,9 @@ from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation
+from fedsim.participation.config import ParticipationWithProbabilities
 from fedsim.participation.distributions import (
     Probabilities,
-    check_probabilities,
-    check_probabilities_for_clients,
     resolve_probabilities,
 )
 
@@ -58,7 +56,7 @@ class CyclicProcess:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cyclic(Participation):
+class Cyclic(ParticipationWithProbabilities):
     """Each client is available for a fixed window of consecutive rounds in every period, like day and night.
 
     A client with probability p has a window of max(1, round(period * p)) rounds. `phase` sets where the window starts:
@@ -98,13 +96,9 @@ class Cyclic(Participation):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for probabilities outside (0, 1], or unequal ones with `phase: turns`."""
-        yield from check_probabilities(self.probabilities)
+        yield from super().find_problems()
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
             yield (
                 "phase",
                 "`turns` needs windows of equal length; give one probability, not a list or a distribution",
             )
-
-    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
-        yield from check_probabilities_for_clients(self.probabilities, world)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -12,11 +11,9 @@ from annotated_types import Gt, Le
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import BernoulliThresholds, Mask, draw_round_uniforms
-from fedsim.participation.config import Participation
+from fedsim.participation.config import ParticipationWithProbabilities
 from fedsim.participation.distributions import (
     Probabilities,
-    check_probabilities,
-    check_probabilities_for_clients,
     resolve_probabilities,
 )
 
@@ -71,7 +68,7 @@ class MarkovProcess:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Markov(Participation):
+class Markov(ParticipationWithProbabilities):
     """Each client switches between available and unavailable according to its own two-state Markov chain.
 
     Let p be the client's long-run probability of being available. It returns with probability A = `activation`, and
@@ -105,11 +102,3 @@ class Markov(Participation):
         p_leave = self.activation * (1.0 / probabilities - 1.0)
         scale = np.maximum(p_leave, 1.0)
         return self.activation / scale, p_leave / scale
-
-    def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for participation probabilities outside (0, 1]."""
-        yield from check_probabilities(self.probabilities)
-
-    def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if a list of probabilities does not have one entry per client."""
-        yield from check_probabilities_for_clients(self.probabilities, world)
