@@ -70,7 +70,7 @@ class FedAWE(ClientModelRule):
         )
 
     def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
-        """With `output: mean`, send the offset that turns the mean of all clients into the participants' average."""
+        """With `output: mean`, send the difference between the participants' average and the mean of all models."""
         return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 
     def get_server_lr(self, round: int) -> float:
@@ -78,7 +78,7 @@ class FedAWE(ClientModelRule):
         return 1.0
 
     def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of each client's model minus the server's, and of its update times its absence."""
+        """Request two weighted sums: each client's model minus the server's, and its update times its rounds away."""
         weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 

@@ -104,7 +104,7 @@ class FedSteer(Rule[FedSteerState]):
                 yield key, "has no effect when `core` lists the clients; remove it"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Reject a core client that does not exist."""
+        """Reject a client id in the `core` option that does not exist in this run."""
         if isinstance(self.core, tuple) and max(self.core, default=0) >= world.num_clients:
             yield "core", f"lists client {max(self.core)}, but the clients are 0 to {world.num_clients - 1}"
 
@@ -157,7 +157,7 @@ class FedSteer(Rule[FedSteerState]):
     def _fit_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
         """Express each update (n, d) as a combination of the basis vectors (k, d) by ridge regression."""
         gram = np.einsum("kd,ld->kl", basis, basis) + self.ridge * np.eye(len(basis))
-        return _solve_each(gram, np.einsum("id,kd->ik", deltas, basis))
+        return _solve_linear_systems(gram, np.einsum("id,kd->ik", deltas, basis))
 
     def _choose_core(self, state: FedSteerState, cohort: Cohort, deltas: Vector) -> FedSteerState:
         """Select the core clients again from all clients seen so far, and refit those clients' coefficients."""
@@ -207,10 +207,10 @@ def select_by_matching_pursuit(
         scores[chosen] = -np.inf
         chosen.append(int(scores.argmax()))
         systems = gram[np.ix_(chosen, chosen)] + penalties[:, None, None] * np.eye(len(chosen))
-        residual = products - np.einsum("ik,km->im", _solve_each(systems, products[:, chosen]), gram[chosen])
+        residual = products - np.einsum("ik,km->im", _solve_linear_systems(systems, products[:, chosen]), gram[chosen])
     return np.array(chosen, np.int64)
 
 
-def _solve_each(matrices: Vector, sides: Vector) -> Vector:
+def _solve_linear_systems(matrices: Vector, sides: Vector) -> Vector:
     """Solve one linear system per row of `sides` (n, k), with a common matrix (k, k) or one for each (n, k, k)."""
     return np.asarray(np.linalg.solve(matrices, sides[:, :, None])[:, :, 0], np.float64)

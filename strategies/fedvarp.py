@@ -67,36 +67,36 @@ class FedVARP(Rule[FedStaleState]):
             yield from check_uniform_weights(self.weights, "fedvarp with normalise: participants")
 
     @property
-    def _as_fedstale(self) -> FedStale | None:
+    def _equivalent_fedstale(self) -> FedStale | None:
         if self.normalise == "participants":
             return None
         return FedStale(beta=1.0, probabilities=self.probabilities, on_empty=self.on_empty)
 
     def is_unbiased(self) -> bool:
         """Return True if updates are divided by known participation probabilities and empty rounds are not skipped."""
-        return self._as_fedstale is not None and self._as_fedstale.is_unbiased()
+        return self._equivalent_fedstale is not None and self._equivalent_fedstale.is_unbiased()
 
     def needs_probabilities(self) -> bool:
         """Return True if updates are divided by probabilities that the participation process must provide."""
-        return self._as_fedstale is not None and self._as_fedstale.needs_probabilities()
+        return self._equivalent_fedstale is not None and self._equivalent_fedstale.needs_probabilities()
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         """Return FedVARP's initial state, in which the mean of the stored updates is zero."""
-        if self._as_fedstale is not None:
-            return self._as_fedstale.start(params, population)
+        if self._equivalent_fedstale is not None:
+            return self._equivalent_fedstale.start(params, population)
         return FedStaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sum of new minus stored updates twice: exact for the step, and as stored for the running mean."""
-        if self._as_fedstale is not None:
-            return self._as_fedstale.ask(state, cohort)
+        if self._equivalent_fedstale is not None:
+            return self._equivalent_fedstale.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
         """Add the participants' mean of new minus stored updates to the mean of all stored updates, then update it."""
-        if self._as_fedstale is not None:
-            return self._as_fedstale.step(state, cohort, sums)
+        if self._equivalent_fedstale is not None:
+            return self._equivalent_fedstale.step(state, cohort, sums)
         if len(cohort) == 0:
             return state, state.mean if self.on_empty == "apply" else None  # avoids dividing by |S| = 0
         # Divide by N, not |S|, because H is the mean of all memories.

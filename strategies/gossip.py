@@ -178,10 +178,10 @@ class Gossip(TracksExplicitKeys, PeerRule):
         graph = graph.select_arcs(sending)
         attempted = len(graph.senders)
         graph = graph.select_arcs(~self._find_failed_arcs(graph, world.seed, round))
-        fresh = self._select_delivered(graph, world.seed, round)
+        fresh = self._create_delivered_messages(graph, world.seed, round)
         pending = state.pending.concatenate(fresh)
         arrived = pending.arrival <= round
-        merging = arrived & self._find_mergeable(pending, arrived, world.num_clients, present)
+        merging = arrived & self._find_mergeable_messages(pending, arrived, world.num_clients, present)
         merged = pending.select(np.flatnonzero(merging))
         rows = mixing.build_mixing_rows(
             merged.receivers,
@@ -217,7 +217,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
         return rng.draw_uniforms(rng.derive_key(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
-    def _select_delivered(self, graph: Graph, seed: int, round: int) -> PendingMessages:
+    def _create_delivered_messages(self, graph: Graph, seed: int, round: int) -> PendingMessages:
         """Create one message per edge of the graph, draw its delay, and return the messages that are not lost."""
         senders, receivers = graph.senders, graph.receivers
         arrival = np.full(len(senders), round, np.int64)
@@ -234,7 +234,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         )
         return posted.select(np.flatnonzero(~lost))
 
-    def _find_mergeable(
+    def _find_mergeable_messages(
         self, pending: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
         """Return a mask of the messages whose receiver is available and has received enough models to average them."""

@@ -270,7 +270,9 @@ def _run_clients(
 ) -> dict[str, Vector]:
     """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""
     adjustments = [hook.before_training(copy_for_plugin(hook, lane)) for hook in hooks]
-    delta = _train(problem, lane.params, clients, adjustments, order.proximal_mu, problem.lr * order.lr_factor)
+    delta = _run_local_steps(
+        problem, lane.params, clients, adjustments, order.proximal_mu, problem.lr * order.lr_factor
+    )
     steps = np.full(len(clients), problem.steps)
     fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
     trained = TrainedClients(delta, steps, steps * problem.lr * order.lr_factor, fisher=fisher)
@@ -281,7 +283,7 @@ def _run_clients(
     }
 
 
-def _train(
+def _run_local_steps(
     problem: QuadraticProblem,
     params: Vector,
     clients: Ids,

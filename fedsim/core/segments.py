@@ -14,14 +14,14 @@ from fedsim.core.layout import Buffers, Layout
 Role = Literal["shared", "private", "frozen"]
 
 
-class _Range(NamedTuple):
+class _RoleRange(NamedTuple):
     """A run of adjacent entries with the same role: its slice of the full model, and of the vector for that role."""
 
     whole: slice
     part: slice
 
 
-def _gather(rows: Rows, slices: list[slice]) -> Rows:
+def _concatenate_slices(rows: Rows, slices: list[slice]) -> Rows:
     if len(slices) > 1:
         return np.concatenate([rows[..., columns] for columns in slices], axis=rows.ndim - 1)
     return rows[..., slices[0] if slices else slice(0)]
@@ -68,47 +68,49 @@ class ParameterRoles:
 
     def find_indices(self, *roles: Role) -> frozenset[int]:
         """Return the indices of the parameter tensors that have any of the given roles, such as `private`."""
-        return frozenset[int]().union(*(self._indices[role] for role in roles))
+        return frozenset[int]().union(*(self._indices_by_role[role] for role in roles))
 
     def extract(self, whole: Rows, role: Role) -> Rows:
         """Extract the shared, private or frozen entries from flat vectors of the full model. This may return a view."""
-        return _gather(whole, [span.whole for span in self._ranges[role] if span.whole.start < whole.shape[-1]])
+        return _concatenate_slices(
+            whole, [span.whole for span in self._ranges_by_role[role] if span.whole.start < whole.shape[-1]]
+        )
 
     def extract_buffers(self, buffers: Rows, role: Role) -> Rows:
         """Extract the shared, private or frozen entries from flat vectors of all buffers. This may return a view."""
         size = self.full_layout.size
-        slices = [span.whole for span in self._ranges[role] if span.whole.start >= size]
-        return _gather(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
+        slices = [span.whole for span in self._ranges_by_role[role] if span.whole.start >= size]
+        return _concatenate_slices(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
     def insert(self, whole: Rows, role: Role, part: Rows) -> None:
         """Write the shared, private or frozen entries `part` into flat vectors of the full model, in place."""
-        for span in self._ranges[role]:
+        for span in self._ranges_by_role[role]:
             if span.whole.start < whole.shape[-1]:
                 whole[..., span.whole] = part[..., span.part]
 
     @cached_property
-    def _indices(self) -> dict[Role, list[int]]:
+    def _indices_by_role(self) -> dict[Role, list[int]]:
         roles = [self.get_role(name) for name in self.full_layout.names]
         return {role: [k for k, tensor_role in enumerate(roles) if tensor_role == role] for role in get_args(Role)}
 
     @cached_property
-    def _ranges(self) -> dict[Role, list[_Range]]:
-        by_role: dict[Role, list[_Range]] = {"shared": [], "private": [], "frozen": []}
+    def _ranges_by_role(self) -> dict[Role, list[_RoleRange]]:
+        by_role: dict[Role, list[_RoleRange]] = {"shared": [], "private": [], "frozen": []}
         layout, first = self.full_layout, 0
         for name, size in zip(layout.names + layout.buffers.names, layout.sizes + layout.buffers.sizes, strict=True):
             ranges = by_role[self.get_role(name)]
             end = ranges[-1].part.stop if ranges else 0
             # No range spans parameters and buffers, so that vectors without buffers can be split too.
             joins = ranges and ranges[-1].whole.stop == first and first != layout.size
-            before = ranges.pop() if joins else _Range(slice(first, first), slice(end, end))
-            ranges.append(_Range(slice(before.whole.start, first + size), slice(before.part.start, end + size)))
+            before = ranges.pop() if joins else _RoleRange(slice(first, first), slice(end, end))
+            ranges.append(_RoleRange(slice(before.whole.start, first + size), slice(before.part.start, end + size)))
             first += size
         return by_role
 
     def _build_layout(self, role: Role) -> Layout:
         layout, buffers = self.full_layout, self.full_layout.buffers
         buffer_indices = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
-        indices = self._indices[role]
+        indices = self._indices_by_role[role]
         return Layout(
             tuple(layout.names[k] for k in indices),
             tuple(layout.shapes[k] for k in indices),

@@ -63,7 +63,7 @@ def _get_saved_name(field: Field[Any]) -> str:
     return name
 
 
-def _join(prefix: str, name: str) -> str:
+def _join_dotted_name(prefix: str, name: str) -> str:
     return f"{prefix}.{name}" if prefix else name
 
 
@@ -81,7 +81,7 @@ def flatten_state(state: Any, prefix: str = "") -> Arrays:
     if children is not None:
         arrays: Arrays = {}
         for name, child in children:
-            parts = flatten_state(child, _join(prefix, name))
+            parts = flatten_state(child, _join_dotted_name(prefix, name))
             if duplicates := arrays.keys() & parts.keys():
                 raise UnsavableError(
                     f"two different values in the state have the same name, {min(duplicates)}; rename one of them"
@@ -115,16 +115,21 @@ def _build_outline(value: Any, prefix: str) -> Any:
     if isinstance(value, RunConstant):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
-        parts = {name: _build_outline(part, _join(prefix, name)) for name, part in _iterate_children(value) or ()}
+        parts = {
+            name: _build_outline(part, _join_dotted_name(prefix, name)) for name, part in _iterate_children(value) or ()
+        }
         return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
         return [
             "mapping",
-            [[_convert_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value],
+            [
+                [_convert_key(key, prefix), _build_outline(value[key], _join_dotted_name(prefix, str(key)))]
+                for key in value
+            ],
         ]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_build_outline(part, _join(prefix, str(index))) for index, part in enumerate(value)]]
+        return [kind, [_build_outline(part, _join_dotted_name(prefix, str(index))) for index, part in enumerate(value)]]
     # isinstance would also match np.float64, and restoring that as a Python float would change the dtype of sums.
     if type(value) in PLAIN:
         return "digits" if _is_big_integer(value) else "plain"
@@ -174,7 +179,7 @@ def _restore_value(
     find: Callable[[str, frozenset[str]], Any],
 ) -> Any:
     def restore_child(child_template: Any, part: Any, name: object) -> Any:
-        return _restore_value(child_template, part, arrays, _join(prefix, str(name)), find)
+        return _restore_value(child_template, part, arrays, _join_dotted_name(prefix, str(name)), find)
 
     if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""

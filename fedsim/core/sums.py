@@ -106,7 +106,7 @@ class _Request:
         return total
 
 
-class _PerClient(_Request):
+class _PerClientRequest(_Request):
     """Base class of requests whose result has one row per client. In a reply, each row starts with its client's id."""
 
     def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
@@ -353,7 +353,7 @@ class Dot(_InnerProducts):
 
 
 @dataclass(frozen=True)
-class ClientRows(_PerClient):
+class ClientRows(_PerClientRequest):
     """A request for the individual updates of clients, as an array with one row per client.
 
     The rows belong to the selected clients that replied, in ascending order of ids. By default these are the
@@ -419,7 +419,7 @@ class ClientRows(_PerClient):
 
 
 @dataclass(frozen=True)
-class ClientDots(_PerClient, _InnerProducts):
+class ClientDots(_PerClientRequest, _InnerProducts):
     """A request for one weighted inner product per client, such as the squared norm of each client's update.
 
     The result has one row with one number for each client in the `cohort.clients` that `step` receives.
@@ -454,7 +454,7 @@ class ClientDots(_PerClient, _InnerProducts):
 
 
 @dataclass(frozen=True)
-class StoredRows(_PerClient):
+class StoredRows(_PerClientRequest):
     """A request for the update that each client had stored before this round, with one row per client.
 
     The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
@@ -621,7 +621,7 @@ def group_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False)
 
 
 def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) -> NodeRequest:
-    """Return the part of a sum request that concerns the clients of one node.
+    """Return the part of a sum request that concerns one node, the group of clients that a worker trains.
 
     `places` are the positions of the node's participants in the cohort, and `everyone` holds all its client ids.
     """
@@ -629,7 +629,7 @@ def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) ->
 
 
 def combine_node_replies(parts: Sequence[Sums], asked: Mapping[str, NodeRequest], size: int, buffers: int = 0) -> Sums:
-    """Combine the partial sums of all nodes in float64, in the given order. Without replies, the sums are zero."""
+    """Add up the partial sums of all groups of clients in float64, in the given order. No replies give zeros."""
     return {
         name: request.combine_replies([part[name] for part in parts], size, buffers) for name, request in asked.items()
     }

@@ -87,7 +87,7 @@ def _rebuild_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, valu
     return extension_point.get_config_class(plugin_ref)(**values)
 
 
-def _no_keys(value: Any) -> Collection[str]:
+def _keep_no_keys(value: Any) -> Collection[str]:
     return ()
 
 
@@ -109,7 +109,7 @@ class ExtensionPoint:
     description: str
     build_config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
     accepts_value: Callable[[Any], bool] | None = field(default=None, repr=False)
-    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_no_keys, repr=False)
+    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_keep_no_keys, repr=False)
 
     def list_installed_names(self) -> Collection[str]:
         """Return the plugin names that installed packages have registered for this extension point."""
@@ -333,7 +333,7 @@ def read_plugin_options(
         else:
             default = _get_parameter_default(target, name, parameter)
             annotation = _adapt_type_to_yaml(hints.get(name, Path if isinstance(default, Path) else Any))
-            default = default if annotation is Any else _format_default(default)
+            default = default if annotation is Any else _convert_paths_to_strings(default)
             if default is MISSING or is_plain_value(default):
                 options.append(PluginOption(name, annotation, default))
     if has_kwargs:
@@ -399,12 +399,16 @@ def is_plain_value(value: Any) -> bool:
     )
 
 
-def _format_default(value: Any) -> Any:
+def _convert_paths_to_strings(value: Any) -> Any:
     """Return a default value with its paths as strings, as a scenario file would have them."""
     if isinstance(value, Mapping):
-        return {key: _format_default(inner) for key, inner in value.items()}
+        return {key: _convert_paths_to_strings(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [*map(_format_default, value)] if isinstance(value, list) else tuple(map(_format_default, value))
+        return (
+            [*map(_convert_paths_to_strings, value)]
+            if isinstance(value, list)
+            else tuple(map(_convert_paths_to_strings, value))
+        )
     return str(value) if isinstance(value, Path) else value
 
 

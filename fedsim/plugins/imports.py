@@ -57,17 +57,17 @@ def _find_dynamic_import(call: ast.Call) -> str:
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     if function in LISTING_FUNCTIONS and arguments:
-        return f"{_evaluate_prefix(arguments[:1])[0]}.*"
+        return f"{_evaluate_string_prefix(arguments[:1])[0]}.*"
     if function not in IMPORT_FUNCTIONS or not arguments:
         return ""
-    name, is_complete = _evaluate_prefix(arguments[:1])
+    name, is_complete = _evaluate_string_prefix(arguments[:1])
     if name.startswith(".") and function == "import_module":
-        name = _evaluate_prefix(arguments[1:2])[0] + name  # relative to the `package` argument
+        name = _evaluate_string_prefix(arguments[1:2])[0] + name  # relative to the `package` argument
     return name if is_complete else f"{name or '.'}*"
 
 
-def _evaluate_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
-    """Return the known prefix of a string expression, and whether that prefix is the whole string.
+def _evaluate_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
+    """Return the start of a string expression that is known without running it, and whether that is all of it.
 
     The module's own name is left out: `__name__ + ".small"` gives the relative name `.small`.
     """
@@ -83,11 +83,11 @@ def _evaluate_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
             ):
                 more, is_complete = ast.unparse(module), True
             case ast.JoinedStr(values=inner):
-                more, is_complete = _evaluate_prefix(inner)
+                more, is_complete = _evaluate_string_prefix(inner)
             case ast.FormattedValue(value=value):
-                more, is_complete = _evaluate_prefix([value])
+                more, is_complete = _evaluate_string_prefix([value])
             case ast.BinOp(left=left, op=ast.Add(), right=right):
-                more, is_complete = _evaluate_prefix([left, right])
+                more, is_complete = _evaluate_string_prefix([left, right])
             case ast.BinOp(left=ast.Constant(value=str(text)), op=ast.Mod()):
                 more, is_complete = text.partition("%")[0], False
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):

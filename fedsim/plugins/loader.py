@@ -50,7 +50,7 @@ Sources = Mapping[str, ModuleSource]
 """Sources by the full names of their modules."""
 
 
-class _Loader:
+class _UserModuleLoader:
     """An import loader for user code, which resolves the module's imports in its own folder first."""
 
     def __init__(self, name: str, source: ModuleSource) -> None:
@@ -85,7 +85,7 @@ class _Loader:
         return self._source.package is not None
 
 
-class _Finder:
+class _UserModuleFinder:
     """Finds the modules under `fedsim_code`, and modules whose sources were received from another machine."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class _Finder:
         source = self._find_source(name)
         if source is None:
             return None
-        loader: Any = _Loader(name, source)
+        loader: Any = _UserModuleLoader(name, source)
         spec = spec_from_loader(name, loader, origin=source.path or None, is_package=source.package is not None)
         if spec is not None and source.package:
             spec.submodule_search_locations = [source.package]  # becomes the package's `__path__`
@@ -115,7 +115,7 @@ class _Finder:
         return self.roots[root].read_module(inside) if root in self.roots else None
 
 
-_finder = _Finder()
+_finder = _UserModuleFinder()
 
 
 class _ReceivedPackageFinder:
@@ -134,7 +134,7 @@ class _ReceivedPackageFinder:
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
     def find_spec(self, name: str, target: object = None) -> None:
-        """Return None, because this finder only lists modules. `_Finder` loads them."""
+        """Return None, because this finder only lists modules. `_UserModuleFinder` loads them."""
 
 
 def _make_import_function(root: str, beside: str) -> Any:
@@ -209,9 +209,9 @@ class ModuleFolder:
         """Return whether this folder has a top-level module of this name. Installed packages hide plain subfolders."""
         if top_name == "fedsim":  # a user's folder with this name must not hide fedsim itself
             return False
-        return self._contains(top_name, top_name)
+        return self._contains_module(top_name, top_name)
 
-    def _contains(self, dotted: str, top_name: str) -> bool:
+    def _contains_module(self, dotted: str, top_name: str) -> bool:
         base = os.path.join(self.path, *dotted.split("."))
         if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
             return True
@@ -223,7 +223,7 @@ class ModuleFolder:
         if (
             self.script_package
             and top_name != "fedsim"
-            and self._contains(sibling, top_name)
+            and self._contains_module(sibling, top_name)
             and not _is_installed(top_name)
         ):
             return sibling

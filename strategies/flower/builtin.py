@@ -76,12 +76,12 @@ def build_strategy(config: StockConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silence_flower_warnings():
         if not is_wrapper(config.flower):
-            return _construct(config.flower, config.options)
-        inside = _construct(config.inner_or_default.flower, config.inner_or_default.options)
-        return _construct(config.flower, {INNER: inside, **config.options})
+            return _construct_strategy(config.flower, config.options)
+        inside = _construct_strategy(config.inner_or_default.flower, config.inner_or_default.options)
+        return _construct_strategy(config.flower, {INNER: inside, **config.options})
 
 
-def _construct(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
+def _construct_strategy(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
     defaults = {key: value for key, value in DEFAULT_OPTIONS.items() if key in _get_constructor_parameters(name)}
     return _get_strategy_class(name)(**{**defaults, **options})
 

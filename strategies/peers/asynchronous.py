@@ -56,7 +56,7 @@ class UniformDelay:
 
 @dataclass(frozen=True, kw_only=True)
 class AsynchronousGossip:
-    """Asynchronous gossip: clients train and average at their own pace. One round of the scenario is one tick."""
+    """Asynchronous gossip: clients train and average at their own pace. Time advances by one tick per round."""
 
     interval: Annotated[tuple[Annotated[int, Ge(1)], ...], Len(2, 2)] = (1, 1)
     """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
@@ -75,7 +75,7 @@ class AsynchronousGossip:
     def create_clocks(self, seed: int, num_clients: int) -> ClientClocks:
         """Draw the tick at which each client first trains."""
         # All clocks are due at tick 0, which draws their first interval.
-        return self._advance_clocks(
+        return self._draw_next_intervals(
             seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
         )
 
@@ -84,9 +84,9 @@ class AsynchronousGossip:
 
         A client that is due but absent skips this training.
         """
-        return self._advance_clocks(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
+        return self._draw_next_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
-    def _advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
+    def _draw_next_intervals(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
         clients = np.arange(len(clocks.due))
         # The draw depends on the client's number of earlier intervals, so it does not change while the client waits.
         uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.interval"), clients, clocks.turns)

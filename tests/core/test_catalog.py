@@ -93,10 +93,10 @@ class InTurn(PoolPartition):
 MODEL = """
 from dataclasses import dataclass
 from typing import Literal
-from fedsim.models.config import Network
+from fedsim.models.config import NeuralNetwork
 
 @dataclass(frozen=True, kw_only=True)
-class Squashed(Network):
+class Squashed(NeuralNetwork):
     \"""Linear layers with tanh between them.\"""
 
     name: Literal["squashed"] = "squashed"

@@ -91,7 +91,7 @@ MISTAKES = {
         2,
         r"s.yaml:4:37: model.hidden: must be a whole number, got 'twelve'",
     ),
-    "a field that no file can hold": (
+    "unsupported field type": (
         "rule.py",
         "fade: Annotated[float, Ge(0)] = 0.01",
         "fade: __import__('pathlib').Path = 0",
@@ -140,7 +140,7 @@ MISTAKES = {
         3,
         r"ask: 'update' has coefficients of shape \(6,\) for 2 clients",
     ),
-    "memories that nobody keeps": (
+    "stored updates not enabled": (
         "rule.py",
         "LinearSum(state.weights[cohort.clients])",
         "LinearSum(state.weights[cohort.clients], -state.weights[cohort.clients])",
@@ -206,12 +206,12 @@ MISTAKES = {
         3,
         r"/helpers.py:1: must return a torch.nn.Module, got int",
     ),
-    "a name of ours": (
+    "reserved name": (
         "net.py",
         "hidden: int = 16",
-        "hidden: int = 16, start: int = 1",
+        "hidden: int = 16, build_module: int = 1",
         2,
-        "model.name: .*/net.py:.* has a parameter 'start', .*rename it",
+        "model.name: .*/net.py:.* 'build_module'",
     ),
     "owners": (
         "split.py",
