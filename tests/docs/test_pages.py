@@ -165,7 +165,7 @@ def test_loss_and_metric_examples_learn(tmp_path: Path, monkeypatch: pytest.Monk
     page = DOCS / "how-to/custom-loss-and-metrics.md"
     write_table, plugin = read_code_blocks(page, "python")
     exec(write_table, {})
-    Path("own.py").write_text(plugin)
+    Path("quantile.py").write_text(plugin)
     Path("poem.txt").write_text("the rain in spain stays mainly in the plain. " * 60)
     rng = np.random.default_rng(3)
     x = rng.standard_normal((300, 6))
