@@ -99,10 +99,12 @@ def _format_type(alias: Any) -> str:
 
 
 def _format_signature(member: Any) -> str:
-    """Format the signature of a function or dataclass as a code block. Other classes get an empty string."""
+    """Format the signature of a function or dataclass as a code block. Classes without fields get an empty string."""
     if inspect.isclass(member) and not is_dataclass(member):
         return ""
     signature = inspect.signature(member)
+    if inspect.isclass(member) and not signature.parameters:
+        return ""
     arguments: list[str] = []
     for parameter in signature.parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and "*" not in arguments:
