@@ -22,6 +22,9 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_client"
 
+FEW_STEPS = {"client__run_config": {"batch-size": 128}}
+"""Makes the example's clients take 2 local steps instead of 24."""
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
@@ -51,9 +54,9 @@ def test_app_trains_with_fedstale_and_resumes_identically(folder: Path) -> None:
 
 
 def test_two_hosts_equal_serial(folder: Path, two_hosts: dict[str, Any]) -> None:
-    here = run(folder, folder / "here", rounds=2)
+    here = run(folder, folder / "here", **FEW_STEPS)
     assert read_hash_and_variances(
-        run(folder, folder / "hosts", rounds=2, engine=two_hosts)
+        run(folder, folder / "hosts", engine=two_hosts, **FEW_STEPS)
     ) == read_hash_and_variances(here)
 
 
@@ -156,7 +159,7 @@ def test_legacy_numpy_client_trains_like_message_client(tmp_path: Path) -> None:
 
 
 def test_an_app_may_reply_with_a_list_of_arrays(folder: Path) -> None:
-    options = {"rounds": 1, "probe": None, "checkpoint": None}
+    options = {"rounds": 1, "probe": None, "checkpoint": None, **FEW_STEPS}
     named = run(folder, folder / "named", **options).summary["params_sha256"]
     edit_app(
         folder,
@@ -171,7 +174,7 @@ def test_an_app_may_reply_with_a_list_of_arrays(folder: Path) -> None:
 
 
 def test_edited_app_is_reloaded(folder: Path) -> None:
-    options = {"rounds": 1, "probe": None, "checkpoint": None}
+    options = {"rounds": 1, "probe": None, "checkpoint": None, **FEW_STEPS}
     before = run(folder, folder / "before", **options).summary["params_sha256"]
     edit_app(folder, "client_app.py", "train_loss = ", "train_loss = 0 * ")
     after = run(folder, folder / "after", **options)
@@ -226,7 +229,7 @@ FAILS = {
 def test_app_failure_is_reported_in_one_line(folder: Path, name: str, before: str, after: str, text: str) -> None:
     edit_app(folder, name, before, after)
     with pytest.raises(NonFiniteError if "finite" in text else ClientError) as caught:
-        run(folder, folder / "run", rounds=1, probe=None)
+        run(folder, folder / "run", rounds=1, probe=None, **FEW_STEPS)
     (line,) = str(caught.value).splitlines()
     assert re.search(text, line)
 

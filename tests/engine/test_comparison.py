@@ -46,7 +46,10 @@ NOISY: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def toy(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
-    return fedsim.compare(TOY, ["fedavg", "mifa"], seeds=2, out=tmp_path_factory.mktemp("toy") / "all")
+    with pytest.MonkeyPatch.context() as patch:  # Only the figures of `noisy` are checked, and drawing is slow.
+        patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
+        patch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
+        return fedsim.compare(TOY, ["fedavg", "mifa"], seeds=2, out=tmp_path_factory.mktemp("toy") / "all")
 
 
 @pytest.fixture(scope="module")
