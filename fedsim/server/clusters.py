@@ -113,9 +113,10 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         """Create the `RuleStrategy` that trains the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         indices = np.searchsorted(members, present)
-        pace = 1.0 if cohort is None else self.rule.get_server_lr_factor(cohort.round)
+        lr_factor = 1.0 if cohort is None else self.rule.get_server_lr_factor(cohort.round)
+        population = self.population.select_clients(members)
         return self._create_strategy(
-            self.rule.rule, self.population.select_clients(members), lambda _: indices, members=members, pace=pace
+            self.rule.rule, population, lambda _: indices, client_ids=members, server_lr_factor=lr_factor
         )
 
     def initialize_state(self, params: Parameters) -> ServerState:
