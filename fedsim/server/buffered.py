@@ -72,7 +72,7 @@ class BufferedStrategy(RuleStrategy):
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
         tasks = super().choose_tasks(server_round)
-        ahead = self._choose_jobs_ahead(arrivals)
+        ahead = self._choose_jobs_to_precompute(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}
@@ -120,7 +120,7 @@ class BufferedStrategy(RuleStrategy):
             else NO_INSTRUCTIONS
         )
 
-    def _choose_jobs_ahead(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
+    def _choose_jobs_to_precompute(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
         """Choose the clients that each node trains in one batch now, including some whose updates will arrive later.
 
         A node trains only if one of its arriving updates is not computed yet. It fills its last batch with the
@@ -163,7 +163,7 @@ class BufferedStrategy(RuleStrategy):
         }
         return {name: request for name, request in requests.items() if name not in self._lag_requests}
 
-    def _find_delivered(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
+    def _find_delivered_positions(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
         """Return the positions in the server's buffer of the updates that arrived, leaving out failed clients."""
         delivered = {number for reply in replies for number in reply.jobs}
         return [
@@ -175,19 +175,19 @@ class BufferedStrategy(RuleStrategy):
     def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         for number in (number for reply in replies for number in reply.postponed):
             del self._slots[number]  # The job failed ahead of its arrival. It trains again, and is reported then.
-        delays = invited.staleness[self._find_delivered(invited, replies)]
+        delays = invited.staleness[self._find_delivered_positions(invited, replies)]
         return replace(super()._build_received_cohort(invited, replies), delays=delays)
 
-    def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+    def _add_server_side_terms(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Add the sums that the server computes itself: of the clients' starting models minus the current model."""
         assert self.state is not None
         sums, size = (
-            dict(super()._complete_sums(sums, invited, replies)),
+            dict(super()._add_server_side_terms(sums, invited, replies)),
             len(self.state.params) - self.num_buffer_values,
         )
         for name, request in self._lag_requests.items():
             current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
-            for position in self._find_delivered(invited, replies):
+            for position in self._find_delivered_positions(invited, replies):
                 start = self._versions[invited.round - 1 - int(invited.staleness[position])].params[:size]
                 sums[name] += request.fresh[position] * (start - current)
         return sums

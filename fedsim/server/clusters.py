@@ -304,7 +304,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return replace(
             combined,
             diagnostics=diagnostics,
-            extra_bytes=self._with_extra_models(combined.extra_bytes, self._num_extra_models),
+            extra_bytes=self._add_extra_model_bytes(combined.extra_bytes, self._num_extra_models),
         )
 
     def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
@@ -317,13 +317,15 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         cluster_bytes = self.create_cluster_strategy(np.arange(self.population.num_clients)).predict_extra_bytes(
             round, clusters.server_states[0]
         )
-        return self._with_extra_models(cluster_bytes, num_extra_models)
+        return self._add_extra_model_bytes(cluster_bytes, num_extra_models)
 
     def _count_extra_models(self, clusters: ClusterState, query: ClientQuery | None) -> int:
         """Return how many additional models each client receives in order to compare their losses."""
         return len(clusters.server_states) - 1 if query is not None and query.kind == "losses" else 0
 
-    def _with_extra_models(self, extra_bytes: tuple[int, int] | None, num_extra_models: int) -> tuple[int, int] | None:
+    def _add_extra_model_bytes(
+        self, extra_bytes: tuple[int, int] | None, num_extra_models: int
+    ) -> tuple[int, int] | None:
         """Add to a client's (download, upload) bytes the extra models that it downloads to compare their losses."""
         assert self.state is not None, "`initialize_state` must be called first"
         return (

@@ -81,7 +81,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
                 )
             )
         for message in messages:
-            _put_buffers(message.content, self.layout, state.params)
+            _add_model_buffers(message.content, self.layout, state.params)
         return sorted(messages, key=lambda message: message.metadata.dst_node_id)
 
     def aggregate_train(
@@ -104,7 +104,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         messages = sorted(replies, key=lambda message: message.metadata.src_node_id)
         failed = [message.content for message in messages if records.ACTION_RECORD in message.content]
         ordered = [message for message in messages if records.ACTION_RECORD not in message.content]
-        client_buffers = [_pop_buffers(message.content) for message in ordered]
+        client_buffers = [_pop_model_buffers(message.content) for message in ordered]
         received = [self._convert_reply(server_round, message, before[: self.layout.size]) for message in ordered]
         averaged, metrics = (None, None)
         if ordered:
@@ -177,13 +177,13 @@ def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
         yield
 
 
-def _put_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
+def _add_model_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
     """Add a model's buffers, such as batch norm statistics, to a training message of the Flower strategy."""
     if layout.buffers.size:
         content[BUFFERS] = arrays.build_array_record(**{BUFFERS: params[layout.size :]})
 
 
-def _pop_buffers(content: RecordDict) -> Parameters | None:
+def _pop_model_buffers(content: RecordDict) -> Parameters | None:
     """Remove and return the buffers in a client's reply, because the Flower strategy does not expect them."""
     record: Any = content.pop(BUFFERS, None)
     return None if record is None else record[BUFFERS].numpy()

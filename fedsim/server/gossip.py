@@ -51,7 +51,7 @@ class GossipRoundResult:
 
 
 @dataclass
-class _OpenRound:
+class _RoundInProgress:
     """The data that the gossip strategy keeps between the messages of one round."""
 
     present: Ids
@@ -83,7 +83,7 @@ class GossipStrategy(Strategy):
             num_nodes,
         )
         self.state: GossipState | None = None
-        self._round: _OpenRound | None = None
+        self._round: _RoundInProgress | None = None
 
     def initialize_state(self) -> GossipState:
         """Initialize and return the state of decentralized training before round 1."""
@@ -97,7 +97,7 @@ class GossipStrategy(Strategy):
         state = self.state or self.initialize_state()
         present = self.participation(server_round)
         state, training = self.rule.select_training_clients(state, self.environment_info, server_round, present)
-        self._round = _OpenRound(present, Cohort(server_round, training), state)
+        self._round = _RoundInProgress(present, Cohort(server_round, training), state)
         node_of_client = training % self.num_nodes
         contents = {
             node: encode_action("train", {"round": server_round}, clients=training[node_of_client == node])
@@ -110,12 +110,12 @@ class GossipStrategy(Strategy):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Record which clients finished training, and return their number to Flower. Gossip has no global model."""
         self.receive_train_replies(server_round, replies)
-        cohort = self._get_open_round(server_round).cohort
+        cohort = self._get_round_in_progress(server_round).cohort
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
     def receive_train_replies(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
         """Record which clients finished training, and return the failures. A failed client neither sends nor merges."""
-        current = self._get_open_round(server_round)
+        current = self._get_round_in_progress(server_round)
         current.trained = decode_replies(replies)
         clients = np.sort(np.concatenate([r.arrays["clients"] for r in current.trained] or [np.zeros(0, np.int64)]))
         current.cohort = Cohort(server_round, clients)
@@ -126,7 +126,7 @@ class GossipStrategy(Strategy):
 
     def configure_merge(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Build the messages that tell each client which neighbors' models to average, and with which weights."""
-        current = self._get_open_round(server_round)
+        current = self._get_round_in_progress(server_round)
         assert current.cohort is not None
         failed = np.array([failure.client for failure in current.failures], np.int64)
         present = np.setdiff1d(current.present, failed)
@@ -145,7 +145,7 @@ class GossipStrategy(Strategy):
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> GossipRoundResult:
         """Finish a gossip round after the clients have averaged their models, and return the round's details."""
-        current = self._get_open_round(server_round)
+        current = self._get_round_in_progress(server_round)
         assert current.cohort is not None, "the training replies must be received first"
         assert current.exchange is not None, "`configure_merge` must be called first"
         self.state = current.state
@@ -195,7 +195,7 @@ class GossipStrategy(Strategy):
             )
         )
 
-    def _get_open_round(self, round: int) -> _OpenRound:
+    def _get_round_in_progress(self, round: int) -> _RoundInProgress:
         assert self._round is not None, "`configure_train` must be called first"
         assert self._round.invited.round == round, "the call belongs to another round"
         return self._round

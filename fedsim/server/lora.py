@@ -128,7 +128,7 @@ class LoraServer:
         update_coefficients : the coefficients of the rule's update.
         rate : the server's learning rate.
         """
-        after = self._restore_paused(before, after, cohort.round)
+        after = self._restore_paused_factor(before, after, cohort.round)
         if not self.adapters.layer_names:
             return after, None
         result = measure_aggregation_error(
@@ -160,7 +160,7 @@ class LoraServer:
                 )
         return params
 
-    def _restore_paused(self, before: ServerState, after: ServerState, round: int) -> ServerState:
+    def _restore_paused_factor(self, before: ServerState, after: ServerState, round: int) -> ServerState:
         """Undo what weight decay and the server optimizer did to the LoRA factor that is frozen in this round."""
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         if paused is None:

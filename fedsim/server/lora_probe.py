@@ -64,7 +64,7 @@ class LoraProductDistances:
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
-        for b, a, d_b, d_a, offset in self._center_layers(mean, deviations, target):
+        for b, a, d_b, d_a, offset in self._expand_layers_around_mean(mean, deviations, target):
             covariance = self.rate / len(updates) * sum_products(d_b, d_a)
             left, right = _factorize_change(b, a, d_b, d_a, self.rate)
             cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
@@ -82,7 +82,7 @@ class LoraProductDistances:
         q, others, scale = p * (1 - p), self.adapters.non_factor_mask, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
-        for b, a, u_b, u_a, offset in self._center_layers(mean, contributions, target):
+        for b, a, u_b, u_a, offset in self._expand_layers_around_mean(mean, contributions, target):
             covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
             single = compute_squared_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
             grams = matmul_reproducibly(u_b.swapaxes(1, 2), u_b), matmul_reproducibly(u_a, u_a.swapaxes(1, 2))
@@ -94,7 +94,7 @@ class LoraProductDistances:
             variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
         return bias, variance
 
-    def _center_layers(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
+    def _expand_layers_around_mean(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
         """Yield each layer's terms for expanding the weight change around the update `mean`.
 
         They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the

@@ -234,7 +234,7 @@ class DistanceMeasure(Protocol):
         """
 
 
-class _Euclidean:
+class _EuclideanDistances:
     """Measures plain Euclidean distances between update vectors."""
 
     def compute_squared_norm(self, update: Vector) -> float:
@@ -250,7 +250,7 @@ class _Euclidean:
         return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
 
 
-EUCLIDEAN: DistanceMeasure = _Euclidean()
+EUCLIDEAN: DistanceMeasure = _EuclideanDistances()
 
 
 def estimate_bias_and_variance(
@@ -265,7 +265,7 @@ def estimate_bias_and_variance(
 
 
 def compute_exact_moments(
-    weigh: Callable[[Ids], Coefficients],
+    get_coefficients: Callable[[Ids], Coefficients],
     p: Vector,
     fresh: Vector,
     stale: Vector,
@@ -278,14 +278,14 @@ def compute_exact_moments(
 
     Parameters
     ----------
-    weigh : maps the ids of the participants to the aggregation rule's coefficients.
+    get_coefficients : maps the ids of the participants to the aggregation rule's coefficients.
     p : (N,) the participation probabilities.
     fresh, stale : the clients' new and stored updates, one row per client.
     target : the update under full participation.
     distances : measures the distances between updates.
     """
     count = len(p)
-    with_all, with_none = weigh(np.arange(count)), weigh(np.zeros(0, np.int64))
+    with_all, with_none = get_coefficients(np.arange(count)), get_coefficients(np.zeros(0, np.int64))
     zeros = np.zeros(count)
     c = with_all.fresh
     s = zeros if with_none.stale is None else with_none.stale
@@ -293,7 +293,7 @@ def compute_exact_moments(
     # If a weight depends on the other participants, one of these two cohorts reveals it.
     for part in (np.arange(0, count, 2), np.arange(count // 2)):
         if 0 < len(part) < count:
-            with_part = weigh(part)
+            with_part = get_coefficients(part)
             present = np.isin(np.arange(count), part)
             expected = s + np.where(present, t, 0.0)
             stale_with_part = zeros if with_part.stale is None else with_part.stale
@@ -467,12 +467,14 @@ class BiasVarianceProbe:
             nonlinear_correction = self._get_nonlinear_correction(correction) if tag == OWN_STRATEGY_TAG else None
             is_linear = rule.linear and nonlinear_correction is None
 
-            def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
+            def get_coefficients(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
                 return compute_coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
             exact, noise = None, self.noise if tag == OWN_STRATEGY_TAG else None
             if is_linear and self.independent_probabilities is not None and (noise is None or distances is EUCLIDEAN):
-                exact = compute_exact_moments(weigh, self.independent_probabilities, fresh, stale, target, distances)
+                exact = compute_exact_moments(
+                    get_coefficients, self.independent_probabilities, fresh, stale, target, distances
+                )
             if exact is not None and noise is not None:
                 num_trained = (
                     self.num_parameters

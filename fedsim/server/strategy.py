@@ -47,7 +47,7 @@ from fedsim.strategies.lr_rescaling import Rates, compute_rate_ratio, compute_re
 
 
 @dataclass
-class _OpenRound:
+class _RoundInProgress:
     invited: Cohort
     plan: SumPlan
     order: ClientInstructions = field(repr=False)
@@ -110,7 +110,7 @@ class RuleStrategy(ServerStrategy):
         self.trains_offline = trains_offline or rule.trains_offline
         self.num_buffer_values = 0 if layout is None else layout.buffers.size
         self.lora = None if adapters is None else LoraServer(adapters, rule, population.weights, self.client_ids)
-        self._round: _OpenRound | None = None
+        self._round: _RoundInProgress | None = None
 
     @property
     def _averages_buffers(self) -> bool:
@@ -147,7 +147,7 @@ class RuleStrategy(ServerStrategy):
         if running_mean is not None:
             yield DELTA, running_mean, weights if scale is None else weights * scale
 
-    def _rescale_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
+    def _rescale_running_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
         """Return the server's state with its running mean of the stored updates rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
@@ -191,7 +191,7 @@ class RuleStrategy(ServerStrategy):
         assert state is not None, "`initialize_state` must be called first"
         if self.learning_rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
-            state = self._rescale_mean(self.learning_rates, state, server_round)
+            state = self._rescale_running_mean(self.learning_rates, state, server_round)
         cohort = self._choose_cohort(server_round)
         requests, scale = self._build_requests(state, cohort), self.compute_lr_rescaling(state, server_round)
         if scale is not None:
@@ -210,10 +210,10 @@ class RuleStrategy(ServerStrategy):
         if order is not NO_INSTRUCTIONS:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.to_float32()
-        self._round = _OpenRound(cohort, sum_plan, order, state)
+        self._round = _RoundInProgress(cohort, sum_plan, order, state)
         tasks = {}
         clients = self.client_ids[cohort.clients]
-        receivers = self._find_receivers(state, server_round)
+        receivers = self._find_model_receivers(state, server_round)
         offline = (
             self._group_by_node(np.setdiff1d(self.client_ids, clients, assume_unique=True))
             if self.trains_offline
@@ -244,7 +244,7 @@ class RuleStrategy(ServerStrategy):
             )
         return tasks
 
-    def _find_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
+    def _find_model_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
         """Return, by node, the clients that replace their local model with the global model before a round."""
         if not self.rule.has_client_models:
             return {}
@@ -263,7 +263,7 @@ class RuleStrategy(ServerStrategy):
         indices = np.searchsorted(self.client_ids, clients)  # From the run's ids to indices into this population.
         return Cohort(invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies))
 
-    def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+    def _add_server_side_terms(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Return the rule's sums with the server's privacy noise added, if there is any."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
@@ -299,9 +299,11 @@ class RuleStrategy(ServerStrategy):
             [reply.sums for reply in received], current.plan.requests, size, self.num_buffer_values
         )
         raw_sums, correction_sums = current.plan.split_by_requester(sums)
-        rule_sums = self._complete_sums(raw_sums, current.invited, received)
+        rule_sums = self._add_server_side_terms(raw_sums, current.invited, received)
         rule_state, update = _step_rule(self.rule, current.state.rule, cohort, rule_sums, size)
-        state, update = self._apply_correction(_mark_stored(current.state, cohort), cohort, correction_sums, update)
+        state, update = self._apply_correction(
+            _record_storage_round(current.state, cohort), cohort, correction_sums, update
+        )
         update = update if self.lora is None else self.lora.mask_paused_factor(update, server_round)
         averaged = replace(self._average_buffers(state, cohort, sums), rule=rule_state)
         rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
@@ -320,7 +322,9 @@ class RuleStrategy(ServerStrategy):
             failures=tuple(failure for reply in received for failure in reply.failures),
             coefficients=coefficients,
             diagnostics=self.rule.build_diagnostics(current.state.rule, cohort),
-            extra_bytes=_count_extra_bytes(current.order, current.plan, size, self._count_paused(server_round)),
+            extra_bytes=_count_extra_bytes(
+                current.order, current.plan, size, self._count_paused_lora_entries(server_round)
+            ),
             lora_error=adapters,
         )
 
@@ -336,9 +340,11 @@ class RuleStrategy(ServerStrategy):
             needs_cohort_sum=self.measures_variance,
         )
         size = len(state.params) - self.num_buffer_values
-        return _count_extra_bytes(self.build_instructions(state, one_client), sum_plan, size, self._count_paused(round))
+        return _count_extra_bytes(
+            self.build_instructions(state, one_client), sum_plan, size, self._count_paused_lora_entries(round)
+        )
 
-    def _count_paused(self, round: int) -> int:
+    def _count_paused_lora_entries(self, round: int) -> int:
         return 0 if self.lora is None else self.lora.count_paused_entries(round)
 
     def _apply_correction(
@@ -423,7 +429,7 @@ def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
         return {}
 
 
-def _mark_stored(state: ServerState, cohort: Cohort) -> ServerState:
+def _record_storage_round(state: ServerState, cohort: Cohort) -> ServerState:
     """Record in the server's state that the participants stored their updates in this round, if it tracks that."""
     if state.stored_in_round is None:
         return state

@@ -47,12 +47,12 @@ def test_every_supported_rule_runs_without_running_mean_drift(name, tmp_path):
 
 COUNTING = """
 import numpy as np
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 class Counting:
     def train(self, module, batches, start, round, rng, state):
         count = (state or 0) + 1
-        return Work(delta=np.full(len(start), count, np.float32), metrics={"loss": count}, state=count)
+        return LocalTrainingResult(delta=np.full(len(start), count, np.float32), metrics={"loss": count}, state=count)
 """
 
 

@@ -83,7 +83,7 @@ def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
 def test_unreached_target_differs_from_reached_in_last_round(toy: Comparison) -> None:
     late, there = [RoundsToTarget(5, censored=True)] * 2, [RoundsToTarget(5)] * 2
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
-    vars(found)["reached"] = {"fedavg": there, "mifa": late}
+    vars(found)["rounds_to_target"] = {"fedavg": there, "mifa": late}
     assert pd.isna(found.table.loc["mifa", "rounds_to_target_difference"])
     table = build_tables(found)[-1]
     assert [row[1:] for row in table.rows] == [("5", "2/2", "baseline", ""), (">5", "0/2", "–", "0.33")]
@@ -95,7 +95,7 @@ def build_comparison(curves: dict[str, list[list[float]]], metric: str, **ends: 
     seeds, good = tuple(range(len(next(iter(curves.values()))))), RunResult(Path(), "completed")
     entries = tuple(ComparedRun(label, seed, ends.get(label, good)) for label in curves for seed in seeds)
     found = Comparison("toy", Path(), dict.fromkeys(curves), next(iter(curves)), seeds, entries)
-    vars(found)["_series"] = {
+    vars(found)["_stored_series"] = {
         (metric, label): {seed: (np.arange(len(one)), np.array(one)) for seed, one in enumerate(runs)}
         for label, runs in curves.items()
     }

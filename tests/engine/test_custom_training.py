@@ -69,12 +69,12 @@ def test_two_hosts_equal_serial(folder: Path, two_hosts: dict[str, Any]) -> None
 def test_options_are_passed_to_custom_class(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text(
         "import numpy as np\n"
-        "from fedsim import Work\n"
+        "from fedsim import LocalTrainingResult\n"
         "class Fixed:\n"
         "    def __init__(self, by: float = 1.0):\n"
         "        self.by = by\n"
         "    def train(self, module, batches, start, round, rng, state):\n"
-        "        return Work(np.full(len(start), self.by), {'by': self.by}, state)\n"
+        "        return LocalTrainingResult(np.full(len(start), self.by), {'by': self.by}, state)\n"
     )
     base = {
         "name": "x",
@@ -134,7 +134,7 @@ def test_client_exception_stops_run_unless_clients_are_dropped(folder: Path) -> 
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ("return Work(delta,", "return Work(delta * float('nan'),"),
+        ("return LocalTrainingResult(delta,", "return LocalTrainingResult(delta * float('nan'),"),
         ('{"loss": loss.item()}', '{"loss": loss.item() * float("inf")}'),
     ],
 )
@@ -148,14 +148,14 @@ def test_non_finite_update_or_loss_stops_run(folder: Path, before: str, after: s
 
 def test_batch_norm_error_on_single_example_suggests_drop_last(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(
-        "from torch import nn\nfrom fedsim import Work\n"
+        "from torch import nn\nfrom fedsim import LocalTrainingResult\n"
         "def net(input_shape, num_classes):\n"
         "    return nn.Sequential(nn.Flatten(), nn.Linear(64, num_classes), nn.BatchNorm1d(num_classes))\n"
         "class Looks:\n"
         "    def train(self, module, batches, start, round, rng, state):\n"
         "        for x, y in batches:\n"
         "            module(x)\n"
-        "        return Work(module)\n"
+        "        return LocalTrainingResult(module)\n"
     )
     scenario = {
         "name": "one-left",

@@ -84,7 +84,11 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
     models = [(experiment.trainer.create_initial_model(), None)]
     found = evaluate_models(experiment.evaluator, experiment.population, models, run)
-    return found if experiment.judge is None else found | experiment.judge.evaluate(models, 1, run)[0]
+    return (
+        found
+        if experiment.client_evaluation is None
+        else found | experiment.client_evaluation.evaluate(models, 1, run)[0]
+    )
 
 
 @pytest.mark.parametrize(("hosts", "calls"), [(2, [2, 2, 2]), (8, [5, 4, 3])])

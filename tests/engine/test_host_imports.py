@@ -15,7 +15,7 @@ WORK = '''
 import os, sys
 from pathlib import Path
 
-from fedsim import Work
+from fedsim import LocalTrainingResult
 
 
 class ListsImports:
@@ -26,7 +26,7 @@ class ListsImports:
 
     def train(self, module, batches, start, round, rng, state):
         Path(self.folder, str(os.getpid())).write_text("\\n".join({name.partition(".")[0] for name in sys.modules}))
-        return Work(start * 0)
+        return LocalTrainingResult(start * 0)
 '''
 DRIVER_LIBRARIES = {"pandas", "sqlalchemy", "matplotlib", "sklearn", "scipy", "fastapi"}
 FLOWER_LIBRARIES = {"flwr", "grpc", "pydantic", "yaml", "rich"}

@@ -1,4 +1,4 @@
-"""Work stealing between hosts balances the load and gives the serial engine's results."""
+"""LocalTrainingResult stealing between hosts balances the load and gives the serial engine's results."""
 
 from __future__ import annotations
 

@@ -52,11 +52,11 @@ class Killer:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
-        self.places: dict[int, int] = {}
+        self.pids: dict[int, int] = {}
         ready = ProcessHosts._await_ready
 
         def noted(hosts: ProcessHosts, host: int) -> str:
-            self.places |= {host: hosts.processes[host].pid, -1: hosts._fork_server._process.pid}
+            self.pids |= {host: hosts.processes[host].pid, -1: hosts._fork_server._process.pid}
             return ready(hosts, host)
 
         monkeypatch.setattr(ProcessHosts, "_await_ready", noted)
@@ -66,9 +66,9 @@ class Killer:
         victims, signum = self.plan.pop((point, round), ((), 0))
         for host in victims:
             with contextlib.suppress(ProcessLookupError):  # It was killed earlier, and its replacement is not ready.
-                os.kill(self.places[host], signum)
+                os.kill(self.pids[host], signum)
         # Hosts exit when their parent dies. Wait for that, so that the next signal reaches a replacement.
-        while -1 in victims and not all(map(gone, self.places.values())):
+        while -1 in victims and not all(map(gone, self.pids.values())):
             time.sleep(0.01)
 
 
@@ -100,7 +100,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     assert "hung" in kinds
     assert ("rollback" in kinds) == (strategy != "fedavg")
     assert all(notice["host"] for notice in notices(run) if notice["kind"] in ("host-lost", "hung", "retry"))
-    assert all(gone(process) for process in killer.places.values())
+    assert all(gone(process) for process in killer.pids.values())
 
 
 def test_hosts_start_and_are_replaced_without_fork(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ def test_hosts_start_and_are_replaced_without_fork(tmp_path: Path, monkeypatch: 
 
     def at(point: str, round: int) -> None:
         if (point, round) == ("choose", 1):
-            commands.append(read_command_line(killer.places[0]))
+            commands.append(read_command_line(killer.pids[0]))
         killer.at(point, round)
 
     run = execute_run(
@@ -119,7 +119,7 @@ def test_hosts_start_and_are_replaced_without_fork(tmp_path: Path, monkeypatch: 
     assert ["server._run_worker(" in command for command in commands] == [True]
     assert_as_undisturbed(run, undisturbed("fedstale"))
     assert "host-lost" in [notice["kind"] for notice in notices(run)]
-    assert all(gone(process) for process in killer.places.values())
+    assert all(gone(process) for process in killer.pids.values())
 
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])

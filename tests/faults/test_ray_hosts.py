@@ -60,12 +60,12 @@ class Killer:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
-        self.places: dict[int, int] = {}
+        self.pids: dict[int, int] = {}
         ready = RayHosts._await_ready
 
         def noted(hosts: RayHosts, host: int) -> str:
             training = ready(hosts, host)
-            self.places[host] = hosts._pid_and_node_id[host][0]
+            self.pids[host] = hosts._pid_and_node_id[host][0]
             return training
 
         monkeypatch.setattr(RayHosts, "_await_ready", noted)
@@ -74,7 +74,7 @@ class Killer:
         """Send the signals that are planned for this point of this round."""
         victims, signum = self.plan.pop((point, round), ((), 0))
         for host in victims:
-            os.kill(self.places[host], signum)
+            os.kill(self.pids[host], signum)
 
 
 @pytest.mark.parametrize(

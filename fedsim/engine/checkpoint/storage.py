@@ -171,7 +171,7 @@ def write_checkpoint(
     """
     manifest = Manifest(FORMAT_VERSION, run, round, scenario_hash, versions, {}, latest_results)
     if isinstance(base, CheckpointURL):
-        _write_remote(base, state, write_nodes, manifest, keep, on_step)
+        _write_remote_checkpoint(base, state, write_nodes, manifest, keep, on_step)
         return
     final = base / format_folder_name(round)
     if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
@@ -209,7 +209,7 @@ def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
         ) from error
 
 
-def _write_remote(
+def _write_remote_checkpoint(
     base: CheckpointURL,
     state: Any,
     write_nodes: Callable[[Path | CheckpointURL], Digests],
@@ -260,7 +260,7 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
                 return VerifiedCheckpoint(location, saved.manifest, dict(arrays))
     path = location
 
-    def rejection(reason: str) -> NoCheckpointError:
+    def build_error(reason: str) -> NoCheckpointError:
         return NoCheckpointError(f"checkpoint {path.name} rejected: {reason}")
 
     try:
@@ -272,23 +272,23 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
         versions = {str(name): str(value) for name, value in raw["versions"].items()}
         manifest = replace(manifest, versions=versions, found=dict(manifest.found))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
-        raise rejection(f"its manifest cannot be read ({type(error).__name__})") from error
+        raise build_error(f"its manifest cannot be read ({type(error).__name__})") from error
     if run is not None and manifest.run != run:
-        raise rejection(f"it belongs to run {manifest.run}, not to {run}")
+        raise build_error(f"it belongs to run {manifest.run}, not to {run}")
     if manifest.scenario_hash != scenario_hash:
-        raise rejection("it belongs to another scenario")
+        raise build_error("it belongs to another scenario")
     if STATE_FILE not in manifest.files or format_folder_name(manifest.round) != path.name:
-        raise rejection(f"its manifest does not match the folder: wrong round, or no entry for {STATE_FILE}")
+        raise build_error(f"its manifest does not match the folder: wrong round, or no entry for {STATE_FILE}")
     for name, (digest, size) in manifest.files.items():
         if "/" in name or "\0" in name or len(name) > 255:  # A manifest must not name a file outside the folder.
-            raise rejection(f"its manifest names {name[:40]!r}, which is not a valid file name")
+            raise build_error(f"its manifest names {name[:40]!r}, which is not a valid file name")
         file = path / name
         if not file.is_file():
-            raise rejection(f"{name} is missing")
+            raise build_error(f"{name} is missing")
         if file.stat().st_size != size:
-            raise rejection(f"{name} has {file.stat().st_size} bytes instead of {size}")
+            raise build_error(f"{name} has {file.stat().st_size} bytes instead of {size}")
         if hash_file(file) != digest:
-            raise rejection(f"the sha256 of {name} differs from the one in its manifest")
+            raise build_error(f"the sha256 of {name} differs from the one in its manifest")
     return VerifiedCheckpoint(path, manifest)
 
 

@@ -101,7 +101,7 @@ def build_experiment(
         hashed_inputs = hash_input_files(scenario, inputs or ())
         if inputs is not None:
             require_unchanged(inputs, hashed_inputs, "since this run was planned")
-        experiment = _build(scenario, data, hashed_inputs)
+        experiment = _build_components(scenario, data, hashed_inputs)
         require_unchanged(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
@@ -175,7 +175,7 @@ def in_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
+def _build_components(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not in_main_thread():
         raise ScenarioError(
             "client.timeout_s: a timeout works only in the main thread; call fedsim from there, or remove this key"
@@ -249,7 +249,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
             experiment.uplink_plan.codec, uplink.count_uploaded_numbers(scenario, size), sends_differences=changes
         )
     if experiment.lora_adapters is not None:
-        _check_adapters(experiment.lora_adapters, scenario)
+        _check_lora_adapters(experiment.lora_adapters, scenario)
     if server is not None:
         check_arrival_schedule(experiment.arrival_schedule, scenario.rounds)
     _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
@@ -258,7 +258,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
     return experiment
 
 
-def _check_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
+def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
     if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.base_shapes):
         raise ScenarioError(

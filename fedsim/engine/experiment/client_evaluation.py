@@ -104,13 +104,15 @@ class ClientEvaluation:
         }
         absence = np.where(last > 0, round - last, np.nan)
         scores = ClientScores(metric.name, ids, values, counted, absence, self.probabilities)
-        metrics = self._summarize(scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.is_held_out})
+        metrics = self._summarize_scores(
+            scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.is_held_out}
+        )
         for number, (_, members) in enumerate(models):
             if members is not None and len(group_scores := values["client"][np.isin(ids, members) & trains]):
                 metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
         return metrics, scores
 
-    def _summarize(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
+    def _summarize_scores(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
         """Return statistics of the per-client scores by metric name. Statistics of empty client groups are left out."""
         metrics, trains = dict[str, float](), ~self.is_held_out
         for kind, values in scores.values.items():

@@ -42,14 +42,14 @@ class HostEvaluation:
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
         """Split an evaluation's `count` chunks of data among the workers, and return the chunks' results in order."""
-        parts = self._run_on(self._nodes[:count], job, count)
+        parts = self._evaluate_on_nodes(self._nodes[:count], job, count)
         if len(parts) > 1 and not all(part.is_independent for part in parts):
             # The model carries state from one batch to the next, so one host must see all batches, now and later.
             self._nodes = self._nodes[:1]
-            parts = self._run_on(self._nodes, job, count)
+            parts = self._evaluate_on_nodes(self._nodes, job, count)
         return [result for part in parts for result in part.results]
 
-    def _run_on(self, nodes: list[int], job: EvaluationJob, count: int) -> list[ChunkResults]:
+    def _evaluate_on_nodes(self, nodes: list[int], job: EvaluationJob, count: int) -> list[ChunkResults]:
         boundaries = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
         calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(boundaries), strict=True)}
         results = self._grid.call_nodes("evaluate", calls)

@@ -62,7 +62,7 @@ def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
     )
 
 
-def _read_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
+def _read_token_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
     """Return the token ids in the inputs `x`. If the dataset is loaded lazily, read only its first rows."""
     if data.input_fields is not None:
         return np.asarray(x[:, data.input_fields.columns.get("input_ids", slice(0))])
@@ -77,7 +77,7 @@ def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positi
             f"but an example is {np.dtype(data.input_dtype)} of shape {data.input_shape}"
         )
     for x in (data.x,) if data.test is None else (data.x, data.test.x):
-        ids = _read_ids(data, x)
+        ids = _read_token_ids(data, x)
         if ids.min() < 0 or ids.max() >= vocabulary:
             raise ScenarioError(
                 f"model.path: {model.path} has the token ids 0 to {vocabulary - 1}, but the data has {ids.min():.0f} "
@@ -90,7 +90,7 @@ def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positi
 
 def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
     """Prepare next-token targets over the model's vocabulary. Labels that equal the inputs are shifted by one."""
-    ids = _read_ids(data, data.x)
+    ids = _read_token_ids(data, data.x)
     if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:
         raise ScenarioError(
             f"model.head: causal_lm needs a target token for each of the {ids.shape[1]} input tokens, from a "
@@ -99,11 +99,11 @@ def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
     labels = data.y[: len(ids)]
     if not ((labels == ids) | (labels == IGNORE_INDEX)).all():
         return replace(data, num_classes=vocabulary)
-    test = None if data.test is None else Examples(data.test.x, _shift_left(data.test.y))
-    return replace(data, y=_shift_left(data.y), test=test, num_classes=vocabulary, has_masked_targets=True)
+    test = None if data.test is None else Examples(data.test.x, _shift_labels_left(data.test.y))
+    return replace(data, y=_shift_labels_left(data.y), test=test, num_classes=vocabulary, has_masked_targets=True)
 
 
-def _shift_left(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
+def _shift_labels_left(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
     return np.pad(labels[:, 1:], ((0, 0), (0, 1)), constant_values=IGNORE_INDEX)
 
 

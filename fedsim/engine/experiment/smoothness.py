@@ -35,10 +35,10 @@ def compute_smoothness_constants(data: ClientData, model: Any) -> Vector:
         )
     counts = data.num_examples.tolist()
     features = (data.rows(np.array([client]), np.arange(count)[None]).x[0] for client, count in enumerate(counts))
-    return np.array([_logistic_smoothness(x) for x in features])
+    return np.array([_compute_logistic_smoothness(x) for x in features])
 
 
-def _logistic_smoothness(x: Any) -> float:
+def _compute_logistic_smoothness(x: Any) -> float:
     flat = np.asarray(x, np.float64).reshape(len(x), -1)
     rows = np.concatenate([flat, np.ones((len(flat), 1))], axis=1)
     # Both Gram matrices have the same largest eigenvalue, so use the smaller one.

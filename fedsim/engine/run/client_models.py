@@ -79,7 +79,7 @@ def write_client_models(
         for params, clients, ids in groups:
             for first in range(0, len(clients), chunk):
                 tensors = trainer.decode_tensors(fetch(params, clients[first : first + chunk]), names)
-                yield _to_records({CLIENT_ID_FIELD: ids[first : first + chunk], **tensors})
+                yield _to_structured_array({CLIENT_ID_FIELD: ids[first : first + chunk], **tensors})
 
     def write(file: BinaryIO) -> None:
         for number, records in enumerate(list_chunks()):  # np.save would need all records in memory.
@@ -92,7 +92,7 @@ def write_client_models(
     atomic_write(folder / CLIENT_MODELS_FILE, write)
 
 
-def _to_records(columns: dict[str, npt.NDArray[Any]]) -> Records:
+def _to_structured_array(columns: dict[str, npt.NDArray[Any]]) -> Records:
     dtype = [(name, column.dtype, column.shape[1:]) for name, column in columns.items()]
     records: Records = np.empty(len(columns[CLIENT_ID_FIELD]), dtype)
     for name, column in columns.items():

@@ -91,7 +91,7 @@ class RunFolder:
         """Remove the files that a run writes, except the lock. The user's other files stay."""
         for name in RUN_OUTPUT_NAMES:
             if name != LOCK_FILE:
-                _remove(self.path / name)
+                _remove_path(self.path / name)
         remove_temporary_files(self.path)
 
     def release(self) -> None:
@@ -213,7 +213,7 @@ def reopen_run_folder(path: str | Path) -> RunFolder:
     return RunFolder(folder)
 
 
-def _remove(path: Path) -> None:
+def _remove_path(path: Path) -> None:
     with reporting_disk_errors(path):
         if path.is_dir() and not path.is_symlink():  # Remove a link, never its target.
             shutil.rmtree(path)
@@ -437,7 +437,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     try:
         now, inputs = _load_with_inputs(path, metadata)
     except ScenarioError:
-        moved = _load_moved(folder, metadata)
+        moved = _load_moved_run(folder, metadata)
         if moved is None:
             _check_inputs(folder, metadata)
             raise
@@ -481,10 +481,12 @@ def _load_with_inputs(
     return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 
-def _load_moved(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tuple[HashedInput, ...], RunMetadata] | None:
+def _load_moved_run(
+    folder: Path, metadata: RunMetadata
+) -> tuple[Scenario, tuple[HashedInput, ...], RunMetadata] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(metadata.scenario["folder"])
-    for candidate in _list_possible_folders(before, metadata.folder, Path(os.path.abspath(folder))):
+    for candidate in _guess_moved_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
         for key in {file.key for file in metadata.inputs or ()}:
             with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
@@ -498,7 +500,7 @@ def _load_moved(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tuple[Ha
     return None
 
 
-def _list_possible_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+def _guess_moved_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
     """Yield the possible new locations of the scenario's folder (`before`), if it moved with the run folder."""
     if run_before is not None:
         yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))

@@ -225,12 +225,14 @@ def open_new_run(
     experiment = build_experiment(scenario, data, inputs)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    with _holding_folder(create_run_folder(out, default, overwrite=overwrite), options.get("destination")) as folder:
+    with _holding_run_folder(
+        create_run_folder(out, default, overwrite=overwrite), options.get("destination")
+    ) as folder:
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
 
 @contextmanager
-def _holding_folder(folder: RunFolder, destination: Path | None) -> Iterator[RunFolder]:
+def _holding_run_folder(folder: RunFolder, destination: Path | None) -> Iterator[RunFolder]:
     """Yield a locked run folder and unlock it afterward. If a plugin fails meanwhile, save its traceback there."""
     try:
         yield folder
@@ -300,7 +302,7 @@ def open_existing_run(
     """
     # Check this first, because locking creates the file.
     was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.
-    with _holding_folder(reopen_run_folder(path), options.get("destination")) as folder:
+    with _holding_run_folder(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
         reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)

@@ -224,7 +224,7 @@ class RunSession:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
                 with self.signals.handling(), gpu.explaining_gpu_errors():
-                    status = yield from self._train(shutdown)
+                    status = yield from self._open_backend_and_train(shutdown)
             except Stopped as stop:
                 status, error = "interrupted", stop
                 stop.args = (f"{stop.description} {self._describe_interruption()}",)
@@ -235,13 +235,13 @@ class RunSession:
             finally:
                 with self.signals.deferring():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
-                    summary = self._summarize(status, str(error) if error else None)
+                    summary = self._build_summary(status, str(error) if error else None)
                     summary = self._finish_run(summary, status)
         if error is not None:
             raise error
         return summary
 
-    def _train(self, shutdown: ExitStack) -> Suspendable[str]:
+    def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the rounds, and return the run's status.
 
         After the last round, signals are deferred until `shutdown` exits.
@@ -281,7 +281,7 @@ class RunSession:
                 grid.call_nodes(
                     CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
                 )
-            self._restore(loop, self.restored_checkpoint, discard_later=not self.is_new)
+            self._restore_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
             self.engine_description = grid.describe_placement()
             log.info("training: %s", self.engine_description.get("training"))
             self.startup_s = time.perf_counter() - self.start_time
@@ -323,7 +323,7 @@ class RunSession:
             try:
                 if last_failure_round >= 0:  # Inside the `try`, because another host may be lost during the restore.
                     loop.grid.replace_lost_hosts()
-                    self._restore(loop, self.restored_checkpoint, discard_later=True)
+                    self._restore_state(loop, self.restored_checkpoint, discard_later=True)
                 yield from loop.train(self.scenario.rounds, self.stop_after_round)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save_checkpoint()
@@ -351,7 +351,7 @@ class RunSession:
             models, count = loop.strategy.list_models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
-    def _restore(self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
+    def _restore_state(self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
         """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
 
         `discard_later` says that later rounds may already have been run and reported.
@@ -471,7 +471,7 @@ class RunSession:
                     raise ScenarioError(f"{self.folder.path}: {text}; leave out --strict to resume anyway")
                 self.warn(text)
 
-    def _summarize(self, status: str, error: str | None) -> dict[str, Any]:
+    def _build_summary(self, status: str, error: str | None) -> dict[str, Any]:
         """Return the content of summary.json. `error` is the message of the error that ended the run."""
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
         heuristics = experiment.compute_initial_diagnostics()[1].heuristics if loop else ()
