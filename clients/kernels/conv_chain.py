@@ -94,7 +94,7 @@ class _RejectTensorsMode(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Run a PyTorch call that has no tensor among its arguments, and raise `_UnsupportedModuleError` for any other call."""
+        """Run a PyTorch call that has no tensor among its arguments, and abort the tracing for any other call."""
         for value in (*args, *(kwargs or {}).values()):
             if any(isinstance(item, Tensor) for item in (value if isinstance(value, list | tuple) else [value])):
                 raise _UnsupportedModuleError

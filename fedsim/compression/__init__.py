@@ -16,7 +16,7 @@ from fedsim.core.config.tagged import OneOf
 
 
 @cache
-def catalogue() -> dict[str, type[Any]]:
+def get_catalog() -> dict[str, type[Any]]:
     """Return the built-in compression codecs.
 
     Returns
@@ -25,12 +25,12 @@ def catalogue() -> dict[str, type[Any]]:
 
     Examples
     --------
-    >>> sorted(catalogue())
+    >>> sorted(get_catalog())
     ['float16', 'log', 'none', 'qsgd', 'randk', 'sign', 'topk']
     """
     return discover_config_classes(__name__, __path__, "codec")
 
 
-AnyCodec = Annotated[Codec, OneOf("codec", catalogue, EXTENSION_POINT)]
+AnyCodec = Annotated[Codec, OneOf("codec", get_catalog, EXTENSION_POINT)]
 
-__all__ = ["EXTENSION_POINT", "AnyCodec", "Codec", "catalogue"]
+__all__ = ["EXTENSION_POINT", "AnyCodec", "Codec", "get_catalog"]

@@ -18,7 +18,7 @@ import numpy as np
 from fedsim import participation, strategies
 from fedsim.compression import EXTENSION_POINT as CODECS
 from fedsim.compression import Codec
-from fedsim.compression import catalogue as codecs
+from fedsim.compression import get_catalog as codecs
 from fedsim.conformance import (
     CODEC_CHECKS,
     CORRECTION_CLAIM_CHECKS,

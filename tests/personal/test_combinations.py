@@ -24,7 +24,7 @@ SECTIONS = {
         for name in strategies.get_catalog()
         if name != "gossip"
     },
-    **{name: {"uplink": {"codec": name, **CODECS.get(name, {})}} for name in compression.catalogue()},
+    **{name: {"uplink": {"codec": name, **CODECS.get(name, {})}} for name in compression.get_catalog()},
     **{
         name: {"strategy": {"name": "fedavg", "correction": {"name": name}}}
         for name in ("fedadmm", "fedhyper", "mime-lite")

@@ -8,7 +8,7 @@ from typing import ClassVar, Literal
 import numpy as np
 import pytest
 
-from fedsim.compression import Codec, catalogue
+from fedsim.compression import Codec, get_catalog
 from fedsim.compression.float16 import Float16
 from fedsim.compression.log import Log
 from fedsim.compression.none import NoCompression
@@ -35,7 +35,7 @@ ANY = np.random.default_rng(0)
 
 
 def test_there_is_a_case_for_every_codec() -> None:
-    assert list(CODECS) == sorted(catalogue(), key=list(CODECS).index)
+    assert list(CODECS) == sorted(get_catalog(), key=list(CODECS).index)
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]
         "optimizers": ("client: {optimizer: ...}", optimizers.get_catalog),
         "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.get_catalog),
         "client-work": ("client: {work: ...}", training_method.get_catalog),
-        "codecs": ("uplink: {codec: ...}", compression.catalogue),
+        "codecs": ("uplink: {codec: ...}", compression.get_catalog),
         "processes": ("participation: {kind: ...}", participation.get_catalog),
         "sinks": ("metrics: {sinks: [...]}", sinks.discover_sink_configs),
         "laws": ("probabilities: {law: ...}", participation.get_probability_distributions),
