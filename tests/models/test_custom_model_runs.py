@@ -125,7 +125,7 @@ def test_the_default_lane_gives_the_model_of_lane_one(net: str) -> None:
         assert np.array_equal(default["up.weight"], default["down.weight"].T)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_fisher_merging_does_not_depend_on_how_the_module_is_written() -> None:
     settings = "strategy.name=fisher", "rounds=1", "client.lane=1"
     expected = train("Net", "plain", *settings)["last.weight"]
