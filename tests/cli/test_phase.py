@@ -12,6 +12,7 @@ import pytest
 import fedsim
 from fedsim.analysis.phase.cells import PhaseCell, UpdateErrors, find_border_cells
 from fedsim.analysis.phase.map import PhaseMap
+from fedsim.analysis.phase.picture import render_phase_map
 from fedsim.cli import main
 from fedsim.scenario import from_dict
 from fedsim.study.phase import build_full_participation_scenario
@@ -35,7 +36,14 @@ def phase_map(tmp_path_factory: pytest.TempPathFactory) -> PhaseMap:
     """A phase map whose rows have gradients without noise and gradients that are almost only noise."""
     axes: tuple[Any, Any] = {"participation.probabilities": [0.4, 0.7]}, {"data.noise": [0.0, 50.0]}
     out = tmp_path_factory.mktemp("phase") / "map"
-    return fedsim.phase(SCENARIO, *axes, FAMILY, seeds=4, updates=1, probes=3, out=out, parallel=1)
+    with pytest.MonkeyPatch.context() as patch:  # One test draws the map; the command would draw it four times.
+        patch.setattr("fedsim.analysis.phase.files.render_phase_map", lambda *_: b"")
+        return fedsim.phase(SCENARIO, *axes, FAMILY, seeds=4, updates=1, probes=3, out=out, parallel=1)
+
+
+@pytest.mark.slow
+def test_map_with_winners_and_border_trials_is_drawn(phase_map: PhaseMap) -> None:
+    assert render_phase_map(phase_map, "png").startswith(b"\x89PNG")
 
 
 @pytest.mark.slow

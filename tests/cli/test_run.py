@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -177,8 +179,16 @@ def test_centralized_baseline_reaches_97_percent(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "c" / "summary.json").read_text())["final"]["test_accuracy"] > 0.97
 
 
-@pytest.mark.slow
 def test_run_completes_when_stdout_is_closed(scenario: Scenario) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "w") as pipe, redirect_stdout(pipe):
+        assert main(["run", str(scenario()), "--out", "piped"]) == 0
+    assert json.loads(Path("piped/summary.json").read_text())["rounds"] == 3
+
+
+@pytest.mark.full
+def test_process_exits_0_when_stdout_is_closed(scenario: Scenario) -> None:
     text = TOY.replace("rounds: 3", "rounds: 30") + "checkpoint: {every: 1}\n"
     command = [sys.executable, "-m", "fedsim", "run", str(scenario(text)), "--out", "piped"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:

@@ -52,7 +52,7 @@ class TrialScore:
 
     @property
     def status(self) -> str:
-        """The trial's status: `finished_curves`, `pruned`, `diverged` or `failed`."""
+        """The trial's status: `finished`, `pruned`, `diverged` or `failed`."""
         if self.value is None:
             return "pruned" if self.curve else "failed"
         return "finished" if isfinite(self.value) else "diverged"
