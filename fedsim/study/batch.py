@@ -140,6 +140,11 @@ class RunJob:
     cluster_address: str | None = None
     final_folder: Path | None = None
 
+    @classmethod
+    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> RunJob:
+        """Return the job that executes a planned run of a comparison or sweep in `folder`."""
+        return cls(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address)
+
 
 JobsByIndex = dict[int, RunJob]
 """The runs to execute, by their index in the comparison or sweep."""
@@ -258,7 +263,7 @@ def split_finished_runs(
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
         else:
-            jobs[index] = RunJob(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address)
+            jobs[index] = RunJob.from_planned_run(planned, folder, overwrite=overwrite)
     return finished, jobs
 
 

@@ -156,7 +156,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     return (
         "rule",
         rule,
-        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, update_wrapper(partial(check_resume, scenario), check_resume)),
+        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, bind_check(check_resume, scenario)),
     )
 
 
@@ -296,6 +296,11 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
         execute_run(scenario, out=run)
         result = verify(run)
     return Verdict("engine", not result.differences, " ".join(str(result).split()))
+
+
+def bind_check(run_check: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Check:
+    """Return a conformance check with its scenario argument filled in. It keeps its name and docstring."""
+    return update_wrapper(partial(run_check, scenario), run_check)
 
 
 def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
