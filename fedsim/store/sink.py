@@ -27,7 +27,7 @@ BATCH_S_PER_RUN, MAX_BATCH_S = 0.05, 2.0
 
 
 class DatabaseSink(SpoolingSink):
-    """Writes events to the store at `address`, or to a spool (a local buffer file) while the store is unavailable.
+    """Writes a run's events to the results database (the store), or to a local buffer file while that is unavailable.
 
     The constructor raises ScenarioError for an invalid address or a missing database driver. A store that is
     unreachable, locked, full, read-only, damaged or of a newer version causes one warning and no exception.

@@ -93,13 +93,13 @@ def test_unknown_run_error_lists_existing_runs(home: Path) -> None:
 def test_ambiguous_id_prefix_is_rejected(home: Path) -> None:
     with Store(home / "fedsim.db") as store:
         store.write([started("a2")])
-    with pytest.raises(ScenarioError, match="several run ids"):
+    with pytest.raises(ScenarioError, match=r"a1.*a2|a2.*a1"):
         load(home, runs=["a"])
 
 
 @pytest.mark.parametrize("place", ["nothing.db", "."])
 def test_path_without_a_store_is_rejected_and_not_created(tmp_path: Path, place: str) -> None:
-    with pytest.raises(ScenarioError, match="no store"):
+    with pytest.raises(ScenarioError, match=tmp_path.name):
         load(tmp_path / place)
     assert list(tmp_path.iterdir()) == []
 

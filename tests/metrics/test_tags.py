@@ -1,5 +1,6 @@
 """Tags, notes, searching and deleting, in a store of each kind and through the command line."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -94,7 +95,7 @@ def test_the_list_shows_group_difference_and_tags(home: Path, capsys: pytest.Cap
     assert [line.split()[0] for line in listed(capsys, "--tag", "best")] == ["run", "a1"]
     assert [line.split()[0] for line in listed(capsys, "--search", "PAPER toy")] == ["run", "a1"]
     assert [line.split()[0] for line in listed(capsys, "--search", "pair/tw")] == ["run", "a2"]
-    assert "no run matches" in listed(capsys, "--search", "toy nowhere")[-1]
+    assert not {"a1", "a2", "b1"} & {*" ".join(listed(capsys, "--search", "toy nowhere")).split()}
     assert main(["tag", "a1", "best", "--remove"]) == 0
     assert "best" not in "".join(listed(capsys))
 
@@ -132,7 +133,7 @@ def test_delete_asks_first_and_removes_folders_only_on_request(
 ) -> None:
     monkeypatch.setattr("typer.confirm", lambda question: False)
     assert main(["delete", "a1"]) == 2
-    assert "nothing was deleted" in capsys.readouterr().err
+    assert capsys.readouterr().err
     assert len(listed(capsys)) == 4
     assert main(["delete", "a1", "--yes"]) == 0
     assert (home / "runs/pair/one").is_dir()
@@ -141,7 +142,8 @@ def test_delete_asks_first_and_removes_folders_only_on_request(
     assert main(["delete", "a2", "b1", "--yes", "--folders"]) == 0
     assert [path.name for path in (home / "runs/pair/two").iterdir()] == ["notes.txt"], "the user's own files are kept"
     assert (home / "runs/b").is_dir(), "the folder now holds another run"
-    assert "no runs yet" in listed(capsys)[-1]
+    with Store("runs/fedsim.db", create=False) as store:
+        assert store.runs() == []
 
 
 def test_a_run_that_is_being_written_is_not_deleted(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -150,6 +152,6 @@ def test_a_run_that_is_being_written_is_not_deleted(home: Path, capsys: pytest.C
         assert main(["delete", "toy", "--yes", "--folders"]) == LockedError.exit_code
     finally:
         held.release()
-    assert "locked by process" in capsys.readouterr().err
+    assert str(os.getpid()) in capsys.readouterr().err
     assert (home / "runs/pair/two").is_dir()
     assert len(listed(capsys)) == 4

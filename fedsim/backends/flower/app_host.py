@@ -127,7 +127,7 @@ def set_task_identity() -> None:
 
 
 def copy_records(content: RecordDict) -> RecordDict:
-    """Copy records, so that changes by the receiver do not affect the sender.
+    """Copy the records of a Flower message, so that changes by the receiver do not affect the sender.
 
     >>> sent = RecordDict({"config": ConfigRecord({"lr": 1.0, "steps": [1, 2]})})
     >>> got = copy_records(sent)

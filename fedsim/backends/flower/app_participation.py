@@ -31,7 +31,7 @@ AGGREGATE_METHODS = {"aggregate_train": "client", "aggregate_evaluate": "evaluat
 
 @dataclass
 class ObservedRound:
-    """The record of one round of an app: the nodes that were available, were asked, replied and failed.
+    """What happened in one round of a Flower app: which nodes were available, were asked to train, replied or failed.
 
     Round 0 is the evaluation before training. `metrics` holds the strategy's metrics by group: `client` for training,
     `evaluate` for evaluation on the clients, and `server` for evaluation on the server.

@@ -82,7 +82,7 @@ class SpoolingSink(Sink):
         self._close_connection()
 
     def rescue(self, events: Sequence[Event]) -> None:
-        """Save events in the spool file because the database or service hangs and has not acknowledged them."""
+        """Save events in the local buffer file, because the database or service hangs and has not confirmed them."""
         self._spool.append(events)
 
     def _try_delivery(self) -> bool:
