@@ -68,6 +68,7 @@ def test_path_option_is_relative_to_the_scenario_and_hashed(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_example_runs_with_each_of_its_three_datasets(tmp_path: Path) -> None:
     folder = shutil.copytree(ROOT / "examples" / "my_data", tmp_path / "my_data")
     scenario = folder / "scenario.yaml"

@@ -18,6 +18,7 @@ FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.full
 def test_file_reference_and_object_give_identical_results(tmp_path: Path) -> None:
     named = fedsim.run(FOLDER / "scenario.yaml", out=tmp_path / "file")
     rule = resolve_reference("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)

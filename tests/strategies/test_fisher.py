@@ -137,6 +137,7 @@ DIGITS: dict[str, Any] = {
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
+@pytest.mark.full
 def test_worker_processes_and_resuming_give_identical_results(tmp_path: Path) -> None:
     whole = fedsim.run(DIGITS | {"engine": {"kind": "serial"}}, out=tmp_path / "whole")
     fedsim.run(DIGITS | {"rounds": 3, "engine": {"kind": "serial"}}, out=tmp_path / "part")
