@@ -52,9 +52,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     header = ["", "round", "training (slower host)", "overhead", *(name.removesuffix("_s") for name in PHASES)]
     long = measure("W1", 2, LONG)["overhead"]
     first, last = long.iloc[:PART].median(), long.iloc[-PART:].median()
-    text = f"Milliseconds per round on two Ray hosts, medians.\n\n{table(header, rows)}\n\n"
-    text += f"Overhead of W1 on 2 nodes: {first:.2f} ms in the first {PART} rounds of {LONG:,}, "
-    text += f"{last:.2f} ms in the last {PART}.\n\n{before}."
+    text = (
+        "The table gives median milliseconds per round on two Ray workers (hosts). "
+        f"The overhead of a round is its time minus the training time.\n\n{table(header, rows)}\n\n"
+        f"In a {LONG:,}-round run of workload W1 on 2 nodes, the overhead per round was {first:.2f} ms "
+        f"in the first {PART} rounds and {last:.2f} ms in the last {PART}.\n\n{before}."
+    )
     sys.stdout.write(text + "\n")
     if given.save:
         save("Overhead per round", text)

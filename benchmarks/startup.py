@@ -105,7 +105,10 @@ def runs(turns: int) -> str:
         ["processes, once the driver has loaded its libraries", *_format_against_ray(after["processes"], after["ray"])],
     ]
     text = table(["time to round 1 of the quickstart", "s", "Ray, s", "ratio"], rows)
-    return f"{text}\n\nRay itself takes {statistics.median(own):.1f} s. Medians of {turns} turns. {circumstances()}."
+    return (
+        f"{text}\n\nEach row is compared with the Ray engine. "
+        f"Starting Ray alone takes {statistics.median(own):.1f} s. Medians of {turns} repetitions. {circumstances()}."
+    )
 
 
 def loading() -> float:

@@ -66,9 +66,9 @@ def study(seeds: int, rounds: int, turns: int) -> str:
     single = median(time_command("run", QUICKSTART) for _ in range(turns))
     text = table(["", "rounds/s"], [[way, f"{median(found):,.0f}"] for way, found in rates.items()])
     return (
-        f"{text}\n\n5 strategies, {seeds} seeds and {rounds} rounds of the quickstart. The fedsim rows include "
-        "startup, evaluation, tables and figures; the other rows include only training. One complete quickstart run "
-        f"takes {single:.1f} s.\n\nMedians of {turns} repetitions. {before}."
+        f"{text}\n\nThe study trains the quickstart scenario for {rounds} rounds with 5 strategies and {seeds} seeds. "
+        "The fedsim rows include startup, evaluation, tables and figures; the other rows include only training. "
+        f"One complete quickstart run takes {single:.1f} s.\n\nMedians of {turns} repetitions. {before}."
     )
 
 
