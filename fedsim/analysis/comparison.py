@@ -237,7 +237,10 @@ class Comparison:
         return {key: seeds for key, seeds in series.items() if key not in untrained}
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
-        """Return a metric's (rounds, values) for each seed of a strategy. Failed runs count only if all runs failed."""
+        """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
+
+        Failed runs are left out, unless all runs of the strategy failed.
+        """
         return list(
             (self._get_successful_series(metric, label) or self._comparable_series.get((metric, label), {})).values()
         )
@@ -288,7 +291,10 @@ class Comparison:
 
     @cached_property
     def _candidate_measures(self) -> list[Measure]:
-        """The metrics to compare if the runs report them: accuracy, task metrics, requested ones, other defaults."""
+        """The metrics on which strategies may be compared, before those that no run reports are removed.
+
+        The order is: the personal models' metrics, accuracy, the task's metrics, requested metrics, other defaults.
+        """
         task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
         extra = [
             name for name in self.extra_metrics if name not in {*task_metrics, *(m.name for m in DEFAULT_MEASURES)}
@@ -322,7 +328,10 @@ class Comparison:
         return float(np.mean(selected)) if len(selected) else nan
 
     def count_averaged_evaluations(self, measure: Measure) -> int:
-        """Return how many of the last evaluations are averaged into a final value: `last`, or fewer in a short run."""
+        """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
+
+        This is the requested number (`last`), or fewer if a run has fewer evaluations.
+        """
         completed = (
             (self._comparable_series.get((measure.metric, e.label), {}), e)
             for e in self.entries

@@ -72,19 +72,23 @@ def _find_runs_folder(store: str | Path) -> Path | None:
     if "://" in str(store):
         return None
     path = resolve_path(store)
-    if _is_shared_store_of_study(path):
+    if _is_missing_study_database(path):
         return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
     if not _contains_runs(path):
         raise ScenarioError(
-            f"{path}: is not the folder of a run or study, and contains no store (the database fedsim.db)"
+            f"{path}: is not the folder of a run or study, and contains no store (the database fedsim.db); "
+            "give a run folder, or the folder that contains fedsim.db"
         )
     return path
 
 
-def _is_shared_store_of_study(path: Path) -> bool:
-    """Return whether a path is a missing `STUDY/fedsim.db`. Release 0.1 kept a database in each study folder."""
+def _is_missing_study_database(path: Path) -> bool:
+    """Return whether a path names a `fedsim.db` that does not exist, in the folder of a comparison or sweep.
+
+    Release 0.1 kept a database in each study folder, so older scripts may still pass this path.
+    """
     return path.name == "fedsim.db" and not os.path.exists(path) and any(path.parent.glob("*/summary.json"))
 
 
@@ -110,7 +114,10 @@ def load_and_check_metrics(
 
 
 def find_up_to_date_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
-    """Return the path or URL of a run's database, or None if it has none or some metrics are not yet written to it."""
+    """Return the path or URL of the database that holds all metrics of a run.
+
+    Returns None if the run has no database, or if some of its metrics are still waiting to be written.
+    """
     from fedsim.metrics.outputs import locate_summary_store
     from fedsim.metrics.spool import SPOOL_FILE
 
@@ -214,7 +221,7 @@ def resolve_store(store: str | Path) -> str | Path:
     if "://" in str(store):
         return store
     folder = resolve_path(store)
-    if _is_shared_store_of_study(folder):
+    if _is_missing_study_database(folder):
         folder = folder.parent
     if not os.path.isdir(folder):
         return folder

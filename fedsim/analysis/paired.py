@@ -52,7 +52,7 @@ class PairedDifference(ConfidenceInterval):
 
 
 def t_quantile(count: int, level: float = CONFIDENCE_LEVEL) -> float:
-    """Return the half-width of the t interval for `count` values, in standard errors.
+    """Return the critical value of Student's t distribution for a two-sided interval from `count` samples.
 
     >>> round(t_quantile(5), 3)
     2.776
@@ -130,8 +130,9 @@ def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
 class RoundsToTarget:
     """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
-    If `censored` is true, the run had not reached the target by `round`, its last evaluation. The previous evaluation
-    was `apart` rounds earlier, so the true round lies between `earliest_possible_round` and `round`.
+    `apart` is the number of rounds since the previous evaluation, so the target was first reached between
+    `earliest_possible_round` and `round`. If the run never reached the target, `censored` is True and `round` is its
+    last evaluated round.
     """
 
     round: int
@@ -238,7 +239,9 @@ def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
 
 
 def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> float:
-    """Return the two-sided permutation p-value for the sum of the first `size` scores.
+    """Return the two-sided p-value of a permutation test that two groups of runs have equal scores.
+
+    The first `size` scores belong to one group, and the test statistic is their sum.
 
     The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
 
@@ -275,7 +278,9 @@ def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64
 
 
 def compute_median_rounds(runs: Sequence[RoundsToTarget]) -> RoundsToTarget:
-    """Return the median over seeds of the rounds needed to reach a target. It is censored if fewer than half did.
+    """Return the median over seeds of the number of rounds needed to reach a target value of a metric.
+
+    If fewer than half of the runs reached the target, the result is only a lower bound and is marked `censored`.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 

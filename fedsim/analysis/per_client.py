@@ -30,7 +30,9 @@ CurvePoints = tuple[Rounds, Vector, Vector]
 
 
 def get_global_model_metric(metric: str) -> str:
-    """Return the global model's metric to use for a `personal_` metric when a run has no personal models.
+    """Return the name of the global model's metric that corresponds to a metric of the personalized models.
+
+    A comparison uses it for runs that have no personalized models.
 
     >>> get_global_model_metric("personal_accuracy_mean"), get_global_model_metric("test_loss")
     ('client_accuracy_mean', 'test_loss')
@@ -39,7 +41,10 @@ def get_global_model_metric(metric: str) -> str:
 
 
 def is_metric_of_untrained_model(metric: str, summary: Mapping[str, object]) -> bool:
-    """Return whether `metric` evaluates a global model with untrained layers, which only the clients train."""
+    """Return whether a metric is meaningless because it evaluates a global model that is partly untrained.
+
+    This happens with personalization, when some layers stay on the clients and are never aggregated.
+    """
     evaluation = summary.get("judged")
     incomplete = isinstance(evaluation, Mapping) and evaluation.get("global_model") == "incomplete"
     return incomplete and metric.startswith(("test_", "client_"))
@@ -152,7 +157,7 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
 
 
 def _average_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
-    """Return the mean curve over seeds with its confidence band. A seed counts only where it has a point."""
+    """Return the mean curve over seeds with its confidence band. Each point averages the seeds that have it."""
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):

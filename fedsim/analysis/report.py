@@ -107,7 +107,7 @@ class Report:
 
     @cached_property
     def _candidate_metrics(self) -> list[str]:
-        """The metrics to show if the runs have them: accuracy, then the task's metrics, then the other defaults."""
+        """The names of the metrics that the report shows, in order, before those that no run has are removed."""
         task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
         return sort_personal_metrics_first([*DEFAULT_METRICS[:1], *task_metrics, *DEFAULT_METRICS[1:]])
 
@@ -138,7 +138,10 @@ class Report:
         return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in available]
 
     def compute_final_values(self, metric: str) -> list[dict[int, float]]:
-        """Return a metric's final value, or mean over rounds, by seed for each scenario in the report."""
+        """Return one number per run for a metric, as one dict by seed for each scenario in the report.
+
+        The number is the last value, or the mean over all rounds for a metric in `AVERAGED_METRICS`.
+        """
 
         def value(series: Series) -> float:
             rounds, measured = series
@@ -233,7 +236,7 @@ class Report:
             if self.excluded_runs_note
             else []
         )
-        rows = [(key, *(_truncate(values.get(key, "")) for values in settings)) for key in with_values[:60]]
+        rows = [(key, *(_truncate_text(values.get(key, "")) for values in settings)) for key in with_values[:60]]
         return TextTable("Settings", ("", *(group.label for group in self.run_groups)), (seeds, *excluded, *rows))
 
     @property
@@ -364,7 +367,7 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
     return Report(store, tuple(rows), title or find_common_name(row.name for row in rows) or f"{len(rows)} runs")
 
 
-def _truncate(text: str, max_length: int = 48) -> str:
+def _truncate_text(text: str, max_length: int = 48) -> str:
     return text if len(text) <= max_length else text[: max_length - 1] + "…"
 
 
@@ -402,7 +405,7 @@ def _list_table_lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
     lines: list[tuple[str, bool]] = []
     for table in tables:
         title, *rest = table.as_text().splitlines()
-        lines += [(title, True), *((_truncate(line, 140), False) for line in rest), ("", False)]
+        lines += [(title, True), *((_truncate_text(line, 140), False) for line in rest), ("", False)]
     return lines
 
 

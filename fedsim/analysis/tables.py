@@ -47,7 +47,7 @@ def format_number(value: float, form: str) -> str:
 
 
 def format_axis_value(value: Any) -> str:
-    """Format the value of a swept or tuned setting as text of at most 40 characters per value."""
+    """Format a hyperparameter value for a table or label. Each scalar in it is cut to 40 characters."""
     if isinstance(value, Mapping):
         return " ".join(format_axis_value(inner) for inner in value.values())
     text = f"{value:g}" if isinstance(value, float) else str(value)

@@ -80,7 +80,10 @@ class Tuning:
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
     def find_keys_at_grid_edge(self, point: TuningResult) -> tuple[str, ...]:
-        """Return the hyperparameters whose value in `point` is the smallest or largest tried. A wider grid may help."""
+        """Return the hyperparameters for which a grid-search result (`point`) has the smallest or largest value tried.
+
+        A better value of such a hyperparameter may lie outside the grid.
+        """
         return tuple(
             key
             for key, value in point.values.items()
@@ -148,7 +151,7 @@ class Tuning:
         return pd.DataFrame(
             {
                 "strategy": point.label,
-                **{key: _convert_to_cell(point.values.get(key)) for key in self.axes},
+                **{key: _to_dataframe_value(point.values.get(key)) for key in self.axes},
                 "seed": seed,
                 "metric": self.metric,
                 "value": value,
@@ -181,5 +184,5 @@ class Tuning:
         }
 
 
-def _convert_to_cell(value: Any) -> Any:
+def _to_dataframe_value(value: Any) -> Any:
     return value if isinstance(value, int | float | str | None) else str(value)

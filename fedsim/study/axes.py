@@ -106,7 +106,10 @@ def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
 
 
 def allow_fractional_values(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
-    """Return a phase map's axis with unrounded values if its range was written with integers but allows fractions."""
+    """Undo the rounding of a phase map's axis values to integers, if its scenario key accepts fractions.
+
+    A range with integer ends, such as `0..1`, is first parsed as a range of integers.
+    """
     between = next((value for value in axis.unrounded_values if not value.is_integer()), None)
     if between is None or not accepts_value(scenario, axis.key, between):
         return axis

@@ -71,7 +71,8 @@ SHUTDOWN_TIMEOUT_S = 30.0
 class PlannedRun:
     """One run of a comparison or sweep before it starts: its label, its scenario, and the hashes of its input files.
 
-    A study runs many runs at once, so each trains in the study's worker process if the scenario allows it:
+    A study executes many runs in parallel, so a run avoids starting processes of its own. In these cases it trains
+    directly in the study's worker process:
 
     - with `engine.kind: auto`;
     - on a GPU of this machine, unless the scenario sets the hosts or their share of a GPU. The worker is then the host
@@ -102,7 +103,7 @@ class PlannedRun:
 
 
 def _can_use_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
-    """Return whether a run needs a GPU of this machine and does not specify its worker processes or resources."""
+    """Return whether a run trains on a local GPU and leaves the choice of worker processes and resources to fedsim."""
     if isinstance(engine, RayEngine) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
@@ -160,7 +161,10 @@ def read_summary_or_empty(folder: Path) -> dict[str, Any]:
 
 
 def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
-    """Return the short hash of a run's settings that ends its folder's name. Keys added later count only if set."""
+    """Return a short hash of a run's settings, which is used as the suffix of the run folder's name.
+
+    Keys that newer releases added are hashed only if they are set, so that existing folder names stay valid.
+    """
     settings = serialize_config_value(scenario, later=False)
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
@@ -411,7 +415,10 @@ class SequentialRunner:
         return run_to_end(self.run_suspendable(scenario, folder, overwrite=overwrite, inputs=inputs))
 
     def run_job(self, job: RunJob) -> Suspendable[RunResult]:
-        """Execute one run as a generator that pauses each round. An internal error is printed and fails the run."""
+        """Execute one run of a study, as a generator that pauses before each round so that runs can be batched.
+
+        If an unexpected exception occurs, its traceback is printed and the run is reported as failed.
+        """
         try:
             return (
                 yield from self.run_suspendable(
@@ -510,9 +517,10 @@ def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
 
 
 def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
-    """Return a scenario that logs its metrics to the database next to its study's folder, as single runs do.
+    """Return a copy of a study run's scenario that logs to the shared results database, as single runs do.
 
-    The scenario is returned unchanged if it names a database, or if the study already has its own.
+    That database is next to the study's folder. The scenario is returned unchanged if it names a database, or if the
+    study already has its own.
     """
     parent = folder.absolute().parent
     if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():

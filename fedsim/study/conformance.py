@@ -76,7 +76,11 @@ TRAINING_TEST_SCENARIO: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class CheckOutcome:
-    """The result of one conformance check: its name (`law`), the tested property, the outcome and the observation."""
+    """The result of one conformance check that `fedsim check` ran on a strategy or another component.
+
+    `law` is the check's name, and `says` is the property that it tests. `outcome` is "holds", "fails" or "does not
+    apply", and `seen` describes what the check observed.
+    """
 
     law: str
     says: str
@@ -178,7 +182,9 @@ def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
 
         if name not in list_strategy_names():
             hint = did_you_mean(name, [*known, *list_strategy_names()])
-            raise ScenarioError(f"{name!r} is not a strategy, participation process, codec, local work or plugin{hint}")
+            raise ScenarioError(
+                f"{name!r} is not a strategy, participation process, codec, training method or plugin{hint}"
+            )
         name = f"flwr.serverapp.strategy:{name}"
     try:
         plugin_ref = resolve_reference(name, folder, RULES.group)
@@ -245,7 +251,7 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
 
 
 def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
-    """Return the test fixture for a scenario's custom local training."""
+    """Return the objects that the conformance checks need to test a user's custom training loop."""
     from fedsim.clients.custom.kernel import CustomWorkInputs
     from fedsim.clients.custom.states import deserialize_state, serialize_state
     from fedsim.clients.custom.work import UserClassWorkFactory

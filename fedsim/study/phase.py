@@ -59,7 +59,7 @@ def load_phase_scenario(
         if scenario.compare is None and not variants:
             scenario = load_with_strategies(source, DEFAULT_STRATEGIES, overrides)
     except ScenarioError as error:
-        raise _rename_options(error, {"--strategies": "--family"}) from None
+        raise _rename_options_in_error(error, {"--strategies": "--family"}) from None
     if variants:
         text = "which changes the setting; a phase diagram compares only strategies"
         raise ScenarioError(f"--family: {variants[0].name} is a variant, {text}")
@@ -162,7 +162,7 @@ def phase(
         cells = []
         for number, ((column, row), setting) in enumerate(settings.items()):
             cell_results = results[number * len(seeds) : (number + 1) * len(seeds)]
-            errors = _read_errors(cell_results, tags)
+            errors = _read_update_errors(cell_results, tags)
             cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds))
         failed = _select_failed_runs(results)
         phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
@@ -170,7 +170,7 @@ def phase(
         pairs = _select_evenly(find_border_cells(cells), trials)
         if pairs:
             plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
-            validations, trial_results = _run_border_trials(runner, pairs, plain, rules, seeds)
+            validations, trial_results = _validate_border_cells(runner, pairs, plain, rules, seeds)
             phase_map = replace(
                 phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
             )
@@ -205,7 +205,9 @@ def _build_cell_scenarios(
                 f"--set {key}=": f"{option} {key}="
                 for option, (key, _) in zip(("--x", "--y"), axis_values, strict=True)
             }
-            renamed_error = _rename_options(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
+            renamed_error = _rename_options_in_error(
+                error, names | {"--set compare=": "--family", "--set probe=": "--family"}
+            )
             # Reversed, so that the first problem of each key is kept.
             problems.update({(p.file.partition("=")[0], p.key): p for p in reversed(renamed_error.problems)} | problems)
             continue
@@ -224,7 +226,7 @@ def _build_cell_scenarios(
 
 
 def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
-    """Relabel strategies of the same class so that each label shows the option that differs, even at its default.
+    """Relabel strategies that differ in one option, so that each label shows its value, even if it is the default.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> list(_relabel_strategies({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
@@ -243,8 +245,12 @@ def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
     return relabeled
 
 
-def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Return a scenario error that names the options of `fedsim phase`. A name that ends in `=` keeps its value."""
+def _rename_options_in_error(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
+    """Return a copy of a scenario error whose problems point to the command-line options of `fedsim phase`.
+
+    `names` maps the start of a problem's source to the option that replaces it. If that option ends in `=`, the rest of
+    the source is kept as its value.
+    """
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
 
@@ -260,7 +266,7 @@ def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioE
     )
 
 
-def _read_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateErrors]:
+def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateErrors]:
     """Return each strategy's squared bias and variance in one cell, relative to the full-participation update.
 
     Closed-form values are used where they exist.
@@ -269,7 +275,7 @@ def _read_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str
     for seed, run in enumerate(runs):
         if run.exit_code:  # The entries of a failed run stay NaN.
             continue
-        sums = _sum_probes(run)
+        sums = _sum_probe_metrics(run)
         for index, tag in enumerate(tags.values()):
             for into, name in ((bias2, "probe_bias2"), (variance, "probe_variance")):
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
@@ -277,7 +283,7 @@ def _read_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str
     return {label: UpdateErrors(bias2[index], variance[index]) for index, label in enumerate(tags)}
 
 
-def _sum_probes(run: RunResult) -> Mapping[str, float]:
+def _sum_probe_metrics(run: RunResult) -> Mapping[str, float]:
     """Return a run's estimates of bias and variance (its `probe_*` metrics), each summed over the rounds."""
     with suppress(OSError, SQLAlchemyError, StoreError):  # Unwritten metrics are reported as missing below.
         deliver_spool(run.folder / SPOOL_FILE, locate_summary_store(run.folder, run.summary) or run.summary["store"])
@@ -303,7 +309,7 @@ def build_full_participation_scenario(setting: Scenario) -> Scenario:
     return replace(setting, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
-def _run_border_trials(
+def _validate_border_cells(
     runner: _PhaseRunner,
     pairs: Sequence[tuple[PhaseCell, str, str]],
     settings: Mapping[tuple[int, int], Scenario],

@@ -63,7 +63,7 @@ def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = Fal
     """
     path = find_card(name_or_path)
     try:
-        return _load_and_check(path, overrides, quick)
+        return _load_validated_card(path, overrides, quick)
     except ScenarioError as error:
         card = read_card_section(path)[0]
         if card is None or card.files is None:
@@ -73,7 +73,7 @@ def read_card(name_or_path: str, overrides: Overrides = (), *, quick: bool = Fal
         raise ScenarioError(problems or str(error)) from error
 
 
-def _load_and_check(path: Path, overrides: Overrides, quick: bool) -> Scenario:
+def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scenario:
     is_builtin = path.parent in {builtin.parent for builtin in list_builtin_cards().values()}
     folder_override: list[str] = [f"folder={json.dumps(os.getcwd())}"] if is_builtin else []
     full = load(path, [*folder_override, *overrides])

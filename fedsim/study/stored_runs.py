@@ -68,7 +68,10 @@ class StoredRun:
         return matches_stored_config(self._add_legacy_memory_option(planned.scenario), stored, ignore=UNHASHED_SECTIONS)
 
     def _add_legacy_memory_option(self, scenario: Scenario) -> Scenario:
-        """Return the scenario with `memory.of: update` if fedsim recorded that value when it resumed a 0.1 run."""
+        """Adjust a planned scenario so that it matches a stored run that release 0.1 started and a later one resumed.
+
+        Resuming such a run records `memory.of: update` in its settings, so the same value is set in the result.
+        """
         if (
             self.has_old_format
             and scenario.memory.of is None
@@ -78,7 +81,10 @@ class StoredRun:
         return scenario
 
     def can_be_reused(self, planned: PlannedRunProtocol) -> bool:
-        """Return whether the stored run has a planned run's settings and input files, and no bug fix changes it."""
+        """Return whether this stored run can replace a planned run, so that no new training is needed.
+
+        The settings and input files must be equal, and no later bug fix may have changed the results.
+        """
         scenario, inputs = planned.scenario, planned.inputs
         recorded = self.metadata.apply_original_defaults(self._add_legacy_memory_option(scenario))
         return (

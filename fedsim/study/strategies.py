@@ -129,7 +129,10 @@ def format_compare_override(strategies: StrategySpecs) -> str:
 
 
 def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
-    """Raise ScenarioError for an unknown strategy whose options are scenario keys, which would look like a variant."""
+    """Raise ScenarioError if an item of `--strategies` has an unknown name and options that are scenario keys.
+
+    Without this check, a misspelled strategy with such options would be accepted as the name of a variant.
+    """
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
     if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):
         hint = f"; {stock}" if (stock := StockFlowerStrategy.suggest_usage(name)) else did_you_mean(name, get_catalog())
@@ -223,7 +226,10 @@ def append_variants(
     variants: Sequence[str | CommandLineVariant],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> StrategySpecs | None:
-    """Return the strategies to compare, followed by the `--variant` options. The default is the scenario's own."""
+    """Return the list of strategies to compare, with the scenario variants from `--variant` appended.
+
+    If `strategies` is None, the list starts with the scenario's `compare:` entries, or else with its `strategy:`.
+    """
     if not variants:
         return strategies
     if strategies is None:

@@ -199,12 +199,18 @@ def _choose_interval(states: list[SavedState], rounds: int | None, folder: Path)
     short_enough = [pair for pair in pairs if pair[1].round - pair[0].round <= rounds]
     if not short_enough:
         shortest = min(end.round - start.round for start, end in pairs)
-        raise ScenarioError(f"{folder}: the closest saved states are {shortest} rounds apart; use --rounds {shortest}")
+        raise ScenarioError(
+            f"{folder}: --rounds {rounds} is too small, because the run's saved states (start, checkpoints and end) "
+            f"are at least {shortest} rounds apart; use --rounds {shortest}"
+        )
     return max(short_enough, key=lambda pair: (pair[1].round - pair[0].round, pair[1].round))
 
 
 def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> Scenario:
-    """Return the scenario for repeating a run. It saves a checkpoint after `rounds` and logs into `temporary`."""
+    """Return a copy of a run's scenario for repeating the run in the folder `temporary`, in order to verify it.
+
+    The copy saves a checkpoint every `rounds` rounds, and logs only to a database in that folder.
+    """
     metrics = replace(
         scenario.metrics, store=f"sqlite:///{temporary}/fedsim.db", service=None, token_env=None, sinks=()
     )
@@ -248,7 +254,8 @@ def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, ha
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
         old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
         if old_file != new_file:
-            yield f"{name} of the checkpoint: was {old_file and old_file[0]}, is {new_file and new_file[0]}"
+            stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
+            yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
         stored, computed = before.read_arrays(), now.read_arrays()
     except _UNREADABLE as error:
@@ -261,17 +268,17 @@ def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, ha
         if name not in stored or name not in computed:
             problem = "missing" if name in computed else "not computed"
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {problem}"
-        elif _build_comparison_key(stored[name]) != _build_comparison_key(computed[name]):
+        elif _get_dtype_shape_and_bytes(stored[name]) != _get_dtype_shape_and_bytes(computed[name]):
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} differs"
 
 
-def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
+def _get_dtype_shape_and_bytes(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
 
 def _diff_rows(before: Path, now: Path, first: int, last: int, *, has_old_format: bool) -> Iterator[str]:
     """Yield a message for each metric that differs between two rounds.csv files after round `first`, except timings."""
-    old_rows, new_rows = _read_table(before), _read_table(now)
+    old_rows, new_rows = _read_rows_by_round(before), _read_rows_by_round(now)
     for round in range(first + 1, last + 1):
         left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
@@ -302,5 +309,5 @@ def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
         yield f"{PARAMS_FILE}: cannot be read ({error})"
 
 
-def _read_table(path: Path) -> dict[str, dict[str, str]]:
+def _read_rows_by_round(path: Path) -> dict[str, dict[str, str]]:
     return {row.get("round", ""): row for row in read_rows(path)}

@@ -227,7 +227,8 @@ def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
 def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, allow_in_process: bool) -> bool:
     """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
 
-    The estimate uses the first and last run of the lowest seed. `runner` caches the data that the study starts with.
+    The training time is estimated from the first and the last run with the lowest seed. The data loaded for this stays
+    cached in `runner`, so the study's first run can reuse it.
     """
     is_serial = all(job.scenario.engine.kind == "serial" for job in jobs)
     if not is_serial or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= MIN_ROUNDS_FOR_WORKERS:

@@ -33,7 +33,7 @@ EXACT = ("exact", "schedule", "plugin", "stop")
 CORRECTED = ("fednova",)
 ROUNDING = re.compile(
     r"params_sha256: was|params\.npz: \S+ differs|round \d+, \S+: was \S+, is \S"
-    r"|\S+ of the checkpoint: (\S+ differs|was \w{64}, is \w{64})"
+    r"|\S+ of the checkpoint: (\S+ differs|the hash was \w{64}, but is \w{64} in the repeated run)"
 )
 """The differences that another processor may cause."""
 

@@ -171,7 +171,10 @@ class CardResult:
         }
 
     def _collect_schedule_hashes(self) -> dict[str, str]:
-        """Return the hash of the participation schedule by seed, or by label and seed for a variant that differs."""
+        """Return the hashes that identify which clients took part in each round, for card.json.
+
+        The key is the seed. For a variant with a different setting, the key is its label and the seed.
+        """
         hashes: dict[str, str] = {}
         for entry in self.comparison.entries:
             key = f"{entry.label} {entry.seed}" if entry.label in self.comparison.difference_notes else str(entry.seed)

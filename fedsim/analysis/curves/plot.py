@@ -86,7 +86,7 @@ class CurveFigure:
         wanted = {*self.metrics, self._x_axis_metric} - {ROUND}
         return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
-    def _iterate_facets(self) -> Iterator[tuple[str, list[RunDescription]]]:
+    def _split_runs_by_panel(self) -> Iterator[tuple[str, list[RunDescription]]]:
         """Yield the caption and runs of each subplot: one per value of the `--panels` key, or one with all runs."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
@@ -109,14 +109,17 @@ class CurveFigure:
     def excluded_runs_note(self) -> str:
         """A note on the failed, unfinished or repeated runs that the curves omit, or an empty string."""
         return describe_excluded_runs(
-            group for _, runs in self._iterate_facets() for group in group_by_scenario(runs) if group.successful_run_ids
+            group
+            for _, runs in self._split_runs_by_panel()
+            for group in group_by_scenario(runs)
+            if group.successful_run_ids
         )
 
     @cached_property
     def panels(self) -> list[Panel]:
         """The subplots: one for each metric and each value of the scenario key given with `--panels`."""
         subplots = []
-        for caption, runs in self._iterate_facets():
+        for caption, runs in self._split_runs_by_panel():
             groups = group_by_scenario(runs)
             for metric in self.metrics:
                 curves = {group.label: self._compute_curve(group, metric) for group in groups}

@@ -44,7 +44,7 @@ def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _draw_cell(axes, cell, phase_map.strategies)
         for label in phase_map.strategies:
             _label_region(axes, label, phase_map.cells)
-        _mark_trials(axes, phase_map)
+        _mark_validated_cells(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
         subject = phase_map.updates_description
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
@@ -81,7 +81,10 @@ def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
 
 
 def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
-    """Write a strategy's name on the largest region of the phase map where it wins, or else where it merely leads."""
+    """Write a strategy's name on the largest region of the phase map in which it is significantly best.
+
+    If there is no such region, use the largest region in which the strategy ranks first.
+    """
     from matplotlib.patheffects import withStroke
 
     won = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
@@ -128,7 +131,7 @@ def _find_connected_regions(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]
     return regions
 
 
-def _mark_trials(axes: Axes, phase_map: PhaseMap) -> None:
+def _mark_validated_cells(axes: Axes, phase_map: PhaseMap) -> None:
     """Mark each tested cell of a phase map with a dot if training confirmed its winner, and otherwise a cross."""
     count: dict[tuple[int, int], int] = {}
     for trial in phase_map.trials:

@@ -41,7 +41,7 @@ def delete(
         for row in rows:
             folder_note = f", and {row.folder}" if folders and row in with_folders else ""
             typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{folder_note}")
-        if not yes and not _confirm(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
+        if not yes and not _confirm_deletion(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
             raise ScenarioError("nothing was deleted; pass --yes to delete without confirmation")
         with ExitStack() as stack:
             locked = []
@@ -61,7 +61,7 @@ def delete(
     typer.echo(f"deleted: {len(rows)}")
 
 
-def _confirm(question: str) -> bool:
+def _confirm_deletion(question: str) -> bool:
     try:
         return typer.confirm(question)
     except click.Abort:  # The input was closed or interrupted.

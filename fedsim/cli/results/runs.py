@@ -29,7 +29,7 @@ def runs(
 
     Three more columns appear when they are not empty: the comparison or sweep that a run belongs to (group), the
     settings that differ between runs of the same name (differs), and tags with their notes. --search matches parts of
-    words, ignores case, and does not search the differences.
+    words, ignores case, and does not search the column "differs".
 
     Examples
     --------
@@ -82,7 +82,7 @@ def runs(
 
 
 def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return a run's table cells in two groups: those left of the optional columns, and those right of them."""
+    """Return one run's row in the table of `fedsim runs`, as (descriptive cells, final metric cells)."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     progress, started = f"{row.round}/{row.rounds}", _format_timestamp(row.started)

@@ -41,7 +41,7 @@ def serve(
             f"--host {host}: other machines can reach this address, so an access token is required; "
             f"set one in the environment, e.g. {token_env}=$(openssl rand -hex 16)"
         )
-    database, writes = _open(store)
+    database, writes = _open_database(store)
     from fedsim.service.access_control import AccessRules
     from fedsim.service.app import create_app
 
@@ -53,7 +53,7 @@ def serve(
         )
 
 
-def _open(store: str) -> tuple[Store, bool]:
+def _open_database(store: str) -> tuple[Store, bool]:
     """Open the results database, read-only if it cannot be written. Return it, and whether it is writable."""
     from sqlalchemy.exc import OperationalError, SQLAlchemyError
 

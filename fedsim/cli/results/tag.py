@@ -34,7 +34,7 @@ def tag(
         if remove:
             count = tags.remove_tag(database, ids, word)
             if not count:
-                raise ScenarioError(f"{run}: has no tag {word}; `fedsim runs` lists the tags of each run")
+                raise ScenarioError(f"{run}: this run has no tag {word}; `fedsim runs` lists the tags of each run")
             typer.echo(f"{word}: removed from {count} run{'s' if count > 1 else ''}")
             return
         tags.add_tag(database, ids, word, note)

@@ -51,7 +51,7 @@ def data(
             raise ScenarioError(f"{option}: applies only to `fedsim data get`")
     if scenario in ("get", "list"):
         if set or out:
-            raise ScenarioError(f"--set and --out: apply only to a scenario, not to `{scenario}`")
+            raise ScenarioError(f"--set and --out: cannot be used with `fedsim data {scenario}`; remove them")
         if scenario == "get":
             _get_dataset(name, from_, source)
         else:
@@ -59,12 +59,12 @@ def data(
         return
     loaded = load(scenario, set or [])
     if out is not None and out.suffix.lower() != ".png":
-        raise ScenarioError(f"--out: the picture is a PNG; give a name that ends in .png, got {out}")
+        raise ScenarioError(f"--out: the file name must end in .png, got {out}")
     dataset: ClientData = loaded.load_data()
     if isinstance(dataset, QuadraticData):
         if out is not None:
             raise ScenarioError("--out: the quadratic dataset has no labels to draw; omit --out")
-        _print_quadratic(loaded, dataset)
+        _print_quadratic_dataset(loaded, dataset)
         return
     summary = summarize_labels(dataset)
     if out is not None and not summary.label_counts.shape[1]:
@@ -107,7 +107,7 @@ def _get_dataset(name: str | None, local_files: Path | None, source: str | None)
 
     datasets = get_catalog()
     if name is None:
-        raise ScenarioError(f"get: the dataset name is missing; choose from {', '.join(datasets)}")
+        raise ScenarioError(f"fedsim data get: the dataset name is missing; choose from {', '.join(datasets)}")
     if name not in datasets:
         raise ScenarioError(
             f"get: unknown dataset {name!r}{did_you_mean(name, datasets)}; choose from {', '.join(datasets)}"
@@ -182,7 +182,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
     typer.echo(f"in memory   {_format_size(dataset.nbytes)}")
 
 
-def _print_quadratic(scenario: Scenario, dataset: QuadraticData) -> None:
+def _print_quadratic_dataset(scenario: Scenario, dataset: QuadraticData) -> None:
     low, high = dataset.curvature.min(), dataset.curvature.max()
     curvature = f"{low:g}" if low == high else f"{low:g} to {high:g}"
     optimum = (dataset.curvature[:, None] * dataset.centers).sum(axis=0) / dataset.curvature.sum()

@@ -100,7 +100,7 @@ def new(
 
 
 def _choose_schema_path(path: Path) -> Path:
-    """Return the schema path for a scenario: an existing fedsim `schema.json` next to it, or else `SCHEMA_FILE`."""
+    """Return the path of the JSON Schema for a new scenario file. A fedsim `schema.json` in its folder is reused."""
     shared = path.with_name("schema.json")
     is_fedsim_schema = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")
     return shared if is_fedsim_schema else path.with_name(SCHEMA_FILE)

@@ -126,7 +126,7 @@ def _show_buffered_schedule(scenario: Scenario, steps: int, folder: Path) -> Non
     for row in statistics.build_client_speed_table(counts, population.weights, effective):
         clients.add_row(*row)
     console.print(totals, "", clients, markup=False)
-    _print_bars(console, "staleness", statistics.bin_staleness(counts.staleness_histogram))
+    _print_histogram(console, "staleness", statistics.bin_staleness(counts.staleness_histogram))
     _write_summary_json(folder, numbers, write_arrival_plots(folder, title, counts, population.weights, effective))
 
 
@@ -141,7 +141,7 @@ def _write_summary_json(folder: Path, numbers: dict[str, Any], paths: list[Path]
 
 
 def _describe_process(config: Any) -> str:
-    """Describe a `participation:` section in a few words: its kind, its modulation and its client selection."""
+    """Summarize a scenario's participation settings in a few words, such as "markov, 10 selected"."""
     modulation = getattr(config.modulate, "kind", None)
     num_selected = getattr(config.select, "size", None)
     parts = [
@@ -160,7 +160,10 @@ def _fit_trace(
     out: Path | None,
     set: list[str] | None,
 ) -> None:
-    """Fit a participation process to an availability trace. Print its scenario section and errors, and plot both."""
+    """Fit a participation process to a recording of client availability, for `fedsim participation fit`.
+
+    Prints the `participation:` section for a scenario and the errors of the fit, and plots the trace and the fit.
+    """
     from fedsim.core import ScenarioError
     from fedsim.participation.fit import FIT_FUNCTIONS, fit_process, read_trace_availability, save_fit_plot
     from fedsim.system.terminal import escape_control_characters
@@ -170,7 +173,7 @@ def _fit_trace(
     if kind is None:
         raise ScenarioError(f"--kind: is required with `fit`; choose from {', '.join(FIT_FUNCTIONS)}")
     if set:
-        raise ScenarioError("--set: applies only to a scenario, not to `fit`")
+        raise ScenarioError("--set: cannot be used with `fedsim participation fit`, which reads no scenario")
     if round_s is not None and not 0 < round_s < float("inf"):
         raise ScenarioError(f"--round-s: must be positive, got {round_s:g}")
     if out is not None and (out.suffix.lower() != ".png" or out.is_dir()):
@@ -211,10 +214,10 @@ def _print_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str
     for row in build_table_rows(numbers):
         table.add_row(*row)
     console.print(table, markup=False)
-    _print_bars(console, "gaps between participations", bin_participation_gaps(summary))
+    _print_histogram(console, "gaps between participations", bin_participation_gaps(summary))
 
 
-def _print_bars(console: Console, title: str, bins: list[tuple[str, float]]) -> None:
+def _print_histogram(console: Console, title: str, bins: list[tuple[str, float]]) -> None:
     if bins:
         longest = max(share for _, share in bins)
         console.print(f"\n{title}", style="bold")

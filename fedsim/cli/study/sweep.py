@@ -65,7 +65,7 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            on_result=None if quiet else _print_point,
+            on_result=None if quiet else _print_run_result,
             on_progress=None if quiet else partial(typer.echo, err=True),
         )
     if result.scorer is not None:
@@ -79,7 +79,7 @@ def sweep(
         raise typer.Exit(result.exit_code)
 
 
-def _print_point(point: GridPoint) -> None:
+def _print_run_result(point: GridPoint) -> None:
     assert point.outcome is not None, "only finished runs are reported"
     print_outcome(point.settings_text, point.outcome)
 

@@ -220,7 +220,10 @@ class _Dispatcher:
                 yield from self._retry_lost_runs(replace(group, jobs=stopped), "the process received a stop signal")
 
     def _retry_lost_runs(self, group: _DispatchGroup, cause: str) -> Iterator[_DispatchGroup]:
-        """Yield retries for runs whose process died: first together, then singly, so that only a faulty run fails."""
+        """Yield the groups of runs to send to the cluster again after their process died.
+
+        The runs are first retried together and then one by one, so that only the run that causes the crash fails.
+        """
         lost, count = group.lost + 1, len(group.jobs)
         if lost < (MAX_GROUP_ATTEMPTS if count > 1 else MAX_RUN_ATTEMPTS):
             self._report(f"restarting {count} runs, because their process on the cluster was lost: {cause}")

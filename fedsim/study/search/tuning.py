@@ -194,7 +194,7 @@ def build_tuning_grid(
         for values in product(*(request.axes[key] for key in keys)) if keys else ():
             settings = dict(zip(keys, values, strict=True))
             try:
-                points.append(_build_point(label, scenarios[label], settings, validation))
+                points.append(_build_tuning_point(label, scenarios[label], settings, validation))
             except ScenarioError as error:
                 where = f"--tune {format_settings(settings)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
@@ -205,7 +205,9 @@ def build_tuning_grid(
     return TuningGrid(request, validation, tuple(islice(fresh, request.num_seeds)), tuple(points), skip_reasons)
 
 
-def _build_point(label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None) -> TuningPoint:
+def _build_tuning_point(
+    label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None
+) -> TuningPoint:
     compared = override(scenario, [*values.items(), ("validation", None)])
     tried = override(scenario, [*values.items(), ("validation", validation), ("probe", None)])  # Tuning needs no probe.
     name = f"{scenario.name}, {format_settings(values)}"[:200]
@@ -213,13 +215,19 @@ def _build_point(label: str, scenario: Scenario, values: Mapping[str, Any], vali
 
 
 def _do_keys_overlap(first: str, second: str) -> bool:
-    """Return whether two dotted keys are equal or one contains the other, in any spelling."""
+    """Return whether two scenario keys are equal, or one is inside the other, as `client.lr` is inside `client`.
+
+    An alias of a key counts as the key itself.
+    """
     first, second = f"{replace_key_aliases(first)}.", f"{replace_key_aliases(second)}."
     return first.startswith(second) or second.startswith(first)
 
 
 def _lacks_key(config: Any, key: str) -> bool:
-    """Return whether a config lacks a dotted key. Any key is allowed below a value that is not a config."""
+    """Return whether a dotted key, such as `strategy.beta`, does not exist in a config object.
+
+    Only dataclasses are checked. Below any other value, every key is assumed to exist.
+    """
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
