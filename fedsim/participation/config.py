@@ -72,11 +72,11 @@ class Participation(ABC):
         return self.select.apply_to(base, world) if isinstance(self.select, ClientSelection) else base
 
     def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
-        """Build the participation process without applying the `modulate` and `select` options.
+        """Build the participation process without time-varying probabilities (`modulate`) or sampling (`select`).
 
         Raise ScenarioError if an option is invalid.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement the method bare(world)")
+        raise NotImplementedError(f"{type(self).__name__} must implement the method build_base_process(world)")
 
     @property
     def has_one_client_per_round(self) -> bool:
@@ -103,7 +103,10 @@ class Participation(ABC):
         yield from ()
 
     def find_modifier_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if `select` needs too many clients, or `modulate` cannot be applied."""
+        """Yield (key, error message) if the client sampling or the time-varying probabilities are invalid.
+
+        `select` must not sample more clients than exist, and `modulate` must be applicable to their probabilities.
+        """
         if isinstance(self.select, ClientSelection) and self.select.size > world.num_clients:
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
@@ -111,7 +114,10 @@ class Participation(ABC):
             yield from self._check_modulation(self.modulate, world)
 
     def find_population_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for all options that conflict with the clients, even `modulate` and `select`."""
+        """Yield (key, error message) for options that conflict with the number of clients or their probabilities.
+
+        This method combines `find_problems_in` with the checks of `modulate` and `select`.
+        """
         yield from self.find_problems_in(world)
         yield from self.find_modifier_problems(world)
 

@@ -70,7 +70,7 @@ class Devices(TracksExplicitKeys):
         return self.deadline_s is not None or self.invite > 1
 
     def count_invited_clients(self, size: int) -> int:
-        """Return how many clients the server invites, with over-selection, to get `size` replies."""
+        """Return how many clients the server invites to get `size` replies. Over-selection invites extra clients."""
         return ceil(round(self.invite * size, 9))  # Round first, because 1.1 * 50 is 55.00000000000001
 
     def build_clock(self, world: EnvironmentInfo) -> VirtualClock:
@@ -144,7 +144,8 @@ class Devices(TracksExplicitKeys):
         missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
         if missing.size:
             raise ScenarioError(
-                f"{table.path}: has no line for client {missing[0]} ({missing.size} clients are missing)"
+                f"{table.path}: has no line for client {missing[0]} ({missing.size} clients are missing); "
+                "add one line of speeds per client"
             )
         order = np.argsort(clients)
         return [table.columns[name][order] for name in _SPEEDS]
@@ -175,5 +176,5 @@ def _apply_over_selection(
     invited = devices.count_invited_clients(selection.size)
     if invited > world.num_clients:
         text = f"{devices.invite:g} x {selection.size} = {invited} clients, but there are {world.num_clients}"
-        raise ScenarioError(f"devices.invite: is too large: it invites {text}")
+        raise ScenarioError(f"devices.invite: is too large: the server would invite {text}")
     return replace(selection, size=invited)

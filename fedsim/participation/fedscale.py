@@ -57,7 +57,7 @@ def read_availability_windows(path: Path, num_clients: int | None = None) -> tup
             rows += [(client, float(a), float(np.nextafter(b, np.inf))) for a, b in zip(start, end, strict=True)]
     _raise_problems(path, problems)
     if not rows:
-        raise ScenarioError(f"{path}: no device is ever available")
+        raise ScenarioError(f"{path}: no device is ever available; the trace needs at least one availability window")
     clients, starts, ends = zip(*rows, strict=True)
     return np.array(clients, np.int64), np.array(starts), np.array(ends), lengths
 

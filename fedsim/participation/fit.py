@@ -66,10 +66,11 @@ def fit_markov(available: AvailabilityMatrix) -> FittedProcess:
 
 
 def fit_cyclic(available: AvailabilityMatrix) -> FittedProcess:
-    """Fit periodic availability by least squares: choose the period with the fewest mismatched client-rounds.
+    """Fit a periodic availability pattern to a trace, choosing the period that reproduces the trace best.
 
     For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
-    share of client-rounds that differ. The smallest period whose error is within 0.001 of the best is chosen.
+    share of (round, client) pairs in which the pattern differs from the trace. The smallest period whose error is
+    within 0.001 of the best is chosen.
     """
     rounds = len(available)
     periods = np.arange(2, min(rounds // 2, MAX_PERIOD) + 1)
@@ -115,7 +116,10 @@ def fit_sine(available: AvailabilityMatrix) -> FittedProcess:
     best = int(np.argmin([squares for squares, _, _ in fits]))
     (swing, level), errors = fits[best][1], fits[best][2]
     if swing <= 0:
-        raise ScenarioError("--kind sine: availability must rise from round 1, as a sine does; start the trace there")
+        raise ScenarioError(
+            "--kind sine: availability must rise from round 1, as a sine wave does; "
+            "cut the trace so that it starts where availability is rising"
+        )
     # Noise can push both estimates above their allowed range.
     p, amplitude = min(swing + level, 1.0), min(swing / (swing + level), 0.5)
     period = int(periods[best])

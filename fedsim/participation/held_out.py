@@ -28,7 +28,7 @@ def draw_held_out_clients(fraction: float | None, num_clients: int, seed: int) -
         return held_out
     count = round(fraction * num_clients)
     if not 0 < count < num_clients:
-        text = f"{fraction:g} of {num_clients} clients is {count}; hold out at least one client, and leave one to train"
+        text = f"{fraction:g} of {num_clients} clients is {count}; hold out at least one client, but not all of them"
         raise ScenarioError(f"evaluate.held_out: {text}")
     held_out[rng.create_generator(seed, "evaluate.held_out").permutation(num_clients)[:count]] = True
     return held_out

@@ -41,7 +41,7 @@ def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector
 
 
 def are_periods_independent(periods: list[int | None]) -> bool:
-    """Return whether periodic factors with these periods are uncorrelated, so that their means can be multiplied.
+    """Return whether periodic sequences with these periods are uncorrelated, so that their means can be multiplied.
 
     This holds if the periods are pairwise coprime, or if at most one factor varies.
 
@@ -61,7 +61,9 @@ def are_periods_independent(periods: list[int | None]) -> bool:
 
 
 def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vector | None = None) -> Vector | None:
-    """Average each client's participation probability over one period. Return None if it is unknown or too slow.
+    """Return each client's participation probability, averaged over one period of a participation process.
+
+    The result is None if the probabilities are unknown or the average would take too long to compute.
 
     `closed_form` is the exact result for uncorrelated factors. It is used wherever it agrees with the average, because
     it has no rounding error.

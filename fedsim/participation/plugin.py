@@ -43,10 +43,12 @@ class CustomProcess:
                 f"cohort({round}) must return a list of client ids, got {values.dtype} of shape {values.shape}"
             )
         if ids.size != values.size:
-            raise self._build_error(f"cohort({round}) names a client twice")
+            raise self._build_error(f"cohort({round}) names a client twice; each client ID must appear only once")
         if ids.size and not (ids[0] >= 0 and ids[-1] < self.num_clients):
             outside = ids[0] if ids[0] < 0 else ids[-1]
-            raise self._build_error(f"cohort({round}): client {outside} does not exist (0 to {self.num_clients - 1})")
+            raise self._build_error(
+                f"cohort({round}): client {outside} does not exist (client IDs are 0 to {self.num_clients - 1})"
+            )
         return ids.astype(np.int64)
 
     @property
@@ -76,7 +78,9 @@ class CustomProcess:
             value = self.inner.expected(round)
             values = None if value is None else np.asarray(value, dtype=np.float64)
         if values is not None and (values.shape != (self.num_clients,) or not ((values >= 0) & (values <= 1)).all()):
-            raise self._build_error(f"expected({round}) must be {self.num_clients} numbers in [0, 1], or None")
+            raise self._build_error(
+                f"expected({round}) must return {self.num_clients} probabilities in [0, 1], or None"
+            )
         return values
 
     @property

@@ -59,7 +59,8 @@ def make_cohort_sampler(
 def _reject_fixed_schedules(config: Participation) -> None:
     if isinstance(config, FIXED_SCHEDULE_TYPES):
         raise ScenarioError(
-            f"probe: needs random participation, but kind: {config.kind} is fixed; use a random kind such as bernoulli"
+            f"probe: needs random participation, but `kind: {config.kind}` replays fixed participants; "
+            "use a random kind such as bernoulli"
         )
     if isinstance(config, Groups | AllOf):
         for part in config.processes if isinstance(config, AllOf) else [group.process for group in config.groups]:
@@ -67,7 +68,9 @@ def _reject_fixed_schedules(config: Participation) -> None:
 
 
 def fix_one_time_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
-    """Return a participation config with fixed probabilities and graphs, so that a new seed changes only the cohorts.
+    """Return a copy of a participation config in which a new seed changes only the participants of each round.
+
+    Values that are drawn once per run (the clients' probabilities and random graphs) are replaced with constants.
 
     Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
     """

@@ -38,12 +38,15 @@ class NumericTable:
         return len(self.lines)
 
     def build_row_problems(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
-        """Return an error for column `key` in each row that a mask marks. `message` maps a row index to its text."""
+        """Return one error, with its line number, for each table row in which the mask `wrong` is True.
+
+        `key` names the column, and `message` returns the error text for a row index.
+        """
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
     def raise_problems(self, problems: list[Problem]) -> None:
-        """Raise a ScenarioError with the given errors and those of the unparsable rows, if there are any."""
+        """Raise a ScenarioError that lists `problems` and the rows that could not be parsed, if there are any."""
         raise_problems(self.path, [*self.parse_problems, *problems])
 
 

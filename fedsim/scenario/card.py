@@ -116,7 +116,7 @@ class Card:
         return tuple(dict.fromkeys(name for name in named if name != ROUNDS_TO_TARGET))
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for unknown metrics, and for `rounds_to_target` without `card.target`."""
+        """Yield (key, error message) for unknown metrics, and if `rounds_to_target` is used without a target value."""
         for index, claim in enumerate(self.claims):
             if claim.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"claims.{index}.metric", MISSING_TARGET_MESSAGE

@@ -72,11 +72,17 @@ class Claim:
             )
             return
         if self.comparison_kind == "within" and self.by <= 0:
-            yield "by", f"must be above 0: it is the allowed distance from {self.compared_with}; got {self.by:g}"
+            yield (
+                "by",
+                f"must be above 0, because it is the allowed distance from {self.compared_with}; got {self.by:g}",
+            )
         if self.times != 1 and not isinstance(self.compared_with, str):
-            yield "times", "applies only to a comparison with another entry, not with a number"
+            yield "times", "applies only to a comparison with another `compare:` entry, not with a number"
         if self.of == self.compared_with and self.times == 1:
-            yield self.comparison_kind, f"{self.of} is compared with itself"
+            yield (
+                self.comparison_kind,
+                f"{self.of} is compared with itself; name another `compare:` entry, or give a number",
+            )
         yield from check_measure(self.metric, self.at)
 
     def __str__(self) -> str:

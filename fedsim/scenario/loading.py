@@ -243,7 +243,10 @@ def _find_duplicate_sweep_values(
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
-    """Apply overrides to the input that a scenario was read from, or to its fields if that input is out of date."""
+    """Return the parsed input of a scenario with overrides applied.
+
+    If the scenario no longer matches the input that it was read from, its current fields are used as the input.
+    """
     if scenario.origin is not None and _validate(reread_tree(scenario.origin, ())) == scenario:
         return reread_tree(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder)

@@ -127,7 +127,7 @@ def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tupl
 
 
 def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """Drop each override that a later override of a parent key sets again or sets to null."""
+    """Remove the overrides that a later override makes obsolete, as `a={b: 2}` or `a=null` does for `a.b=1`."""
 
     def supersedes(value: tuple[str, Node], dotted: str) -> bool:
         parent, node = value

@@ -15,7 +15,10 @@ from fedsim.strategies.fednova import FedNova
 
 @dataclass(frozen=True)
 class NumericalFix:
-    """A bug fix that changed numerical results. It affects runs whose folder format predates `since_format`."""
+    """A bug fix in fedsim that changed numerical results.
+
+    `since_format` is the first version of the run folder format with the fix. Older runs can be affected by the bug.
+    """
 
     since_format: int
     applies_to: Callable[[Scenario], bool]

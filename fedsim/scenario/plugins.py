@@ -55,7 +55,7 @@ def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
 
 
 def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
-    """Return (dotted key, object) for each plugin that worker processes cannot import, and so must receive."""
+    """Return (dotted key, object) for each plugin that must be sent to the workers, because they cannot import it."""
     return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.must_be_sent]
 
 
@@ -121,7 +121,10 @@ def reject_edited_plugins(scenario: Scenario) -> None:
 
 
 def format_plugin_location(strategy: object) -> str:
-    """Return " after NAME (FILE:LINE)" for a message about a user-defined strategy, and "" for a built-in one."""
+    """Return the name and source location of a user-defined strategy, to append to an error message.
+
+    The text is " after NAME (FILE:LINE)". It is empty for a built-in strategy.
+    """
     return (
         f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.location})"
         if isinstance(strategy, PluginConfig)

@@ -245,7 +245,11 @@ def _find_child_type(annotation: Any, node: Node, name: str, folder: str) -> Any
 
 
 def _list_candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
-    """Return a key's type in the selected config class. If that class lacks the key, return its types in the others."""
+    """Return the possible type annotations of the key `name` in a scenario section.
+
+    The type comes from the config class that the section selects. If that class lacks the key, the types come from all
+    config classes that the section allows.
+    """
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_allowed_values(annotation).choose_class(tags, folder)
     members = (
@@ -298,7 +302,10 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
 
 
 def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
-    """When a Python object replaces a scenario section, keep the options that still apply, such as the partition."""
+    """Keep the options that still apply when an override replaces a scenario section with a Python object.
+
+    The extension point of the section decides which options these are, such as the data partition.
+    """
     known = get_config_keys(Scenario).get(key)
     allowed = get_allowed_values(known.annotation if known else None)
     existing = raw.tree.entries.get(key) if raw.tree is not None else None

@@ -189,7 +189,10 @@ class RayEngine:
                 yield f"classes.{k}.hosts", text
             for node in group.nodes:
                 if node in group_of_node:
-                    yield f"classes.{k}.nodes", f"node {node} belongs to class {group_of_node[node]} already"
+                    yield (
+                        f"classes.{k}.nodes",
+                        f"node {node} is already listed in engine.classes.{group_of_node[node]}; list it only once",
+                    )
                 if node >= (self.nodes or DEFAULT_NODES):
                     yield (
                         f"classes.{k}.nodes",
@@ -345,7 +348,7 @@ class EarlyStoppingConfig:
         if self.metric is not None and not watched:
             yield "metric", f"also give target or patience, to define when {self.metric} stops the run"
         if self == EarlyStoppingConfig():
-            yield "", "has no condition; give metric with target or patience, max_virtual_s, or max_bytes"
+            yield "", "has no condition; give `max_virtual_s`, `max_bytes`, or a `metric` with `target` or `patience`"
 
 
 @dataclass(frozen=True, kw_only=True)

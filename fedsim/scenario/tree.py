@@ -132,7 +132,7 @@ def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
 def normalize_key_spelling(
     node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
-    """Replace alternative key spellings in one mapping, such as `normalize`, with its config class's field names.
+    """Replace alternative key spellings in one mapping with the standard ones, e.g. `normalize` with `normalise`.
 
     `tags` supplies the tag that selects the class if the mapping lacks it. A key that is given in both spellings is
     left unchanged, so that validation reports it.
@@ -209,7 +209,10 @@ def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
 
 
 def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
-    """Convert a plugin object to a mapping that holds it under `key`, followed by its fields if it is a dataclass."""
+    """Convert a user's plugin object to a scenario section, in the form of a parsed YAML mapping.
+
+    The mapping holds the plugin under `key`. If the object is a dataclass, its fields become the other keys.
+    """
     target = plugin.target
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):

@@ -50,7 +50,7 @@ KeyPath = tuple[str, ...]
 
 @dataclass
 class ValidationContext:
-    """Collects the errors found while a scenario is validated, and holds what the validation needs to know.
+    """Collects the errors found while a scenario is validated, and holds the settings that all checks share.
 
     Attributes
     ----------
@@ -210,7 +210,10 @@ def validate_keys(
 def _suggest_for_unknown_key(
     name: str, known: Mapping[str, ConfigKey], path: KeyPath, report: ValidationContext, others: Mapping[str, type]
 ) -> str:
-    """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
+    """Return a hint for the error message about an unknown scenario key.
+
+    The key may be misspelled, belong to another `kind` or `name` of this section, or belong to another section.
+    """
     if (spelling := resolve_field_name(name, known)) != name:
         return f"; it is another spelling of {spelling!r}, which is also given"
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
@@ -267,7 +270,7 @@ def _choose_config_class(
 
 
 def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
-    """Return a hint if a built-in component offers the requested method under another name, and "" otherwise."""
+    """Return a hint for an unknown name in a scenario if fedsim has that method under another name, or else ""."""
     hints = (
         cls.suggest_usage(name) for cls in (allowed.config_classes or {}).values() if hasattr(cls, "suggest_usage")
     )
@@ -314,12 +317,14 @@ def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report
     shortest, longest = get_length_limits(allowed.length_constraints)
     if len(values) < shortest:
         report.add_problem(
-            node.location, path, f"must be a list of at least {shortest}, got {format_value(to_plain_value(node))}"
+            node.location,
+            path,
+            f"must be a list of length {shortest} or more, got {format_value(to_plain_value(node))}",
         )
         return INVALID
     if longest and len(values) > longest:
         report.add_problem(
-            node.location, path, f"must be a list of at most {longest}, got {format_value(to_plain_value(node))}"
+            node.location, path, f"must be a list of length {longest} or less, got {format_value(to_plain_value(node))}"
         )
         return INVALID
     if any(value is INVALID for value in values):
@@ -415,12 +420,15 @@ def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]
 
 
 def _get_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return how deeply nested the first validation error is. The union member that gets deepest was probably meant."""
+    """Return the nesting depth of the outermost validation error in a value.
+
+    If a key allows several types, the user probably meant the type whose errors are nested most deeply.
+    """
     return min((len(_get_error_path(value, error["loc"])) for error in errors), default=0)
 
 
 def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
-    """Return the key path of a pydantic error, without the parts that name union members."""
+    """Return the key path of a pydantic error, without the type names that pydantic inserts for union types."""
     keys = []
     for part in location:
         is_index = isinstance(value, list) and isinstance(part, int) and part < len(value)

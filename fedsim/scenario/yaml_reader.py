@@ -60,7 +60,7 @@ def parse_document(data: bytes, file: str, source: SourceKind = "file") -> Docum
         return reject("the file is UTF-16 text; save it as UTF-8")
     data = data.removeprefix(BOM_UTF8)
     if b"\0" in data:
-        return reject("this is not a text file (it has zero bytes)", *_get_line_and_column(data, data.index(b"\0")))
+        return reject("this is not a text file (it contains NUL bytes)", *_get_line_and_column(data, data.index(b"\0")))
     try:
         text = data.decode("utf-8")
     except UnicodeDecodeError as error:
@@ -250,7 +250,7 @@ class _TreeBuilder:
                 merged.extend(value.items if isinstance(value, ListNode) else [value])
             elif name in entries:
                 first = entries[name].key_location
-                text = f"this key was given already in line {first.line}; remove the duplicate"
+                text = f"this key was already given in line {first.line}; remove the duplicate"
                 self._report_problem(key.location, text, ".".join(filter(None, [self._format_current_key(), name])))
             else:
                 entries[name] = MappingEntry(key.location, value)

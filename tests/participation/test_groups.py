@@ -79,7 +79,7 @@ F = Full()
             Groups(groups=(Group(size=10, process=F), Group(process=F))),
             "groups.1: this group gets none of the 10 clients",
         ),
-        (Groups(groups=(Group(process=F), Group(process=F))), "groups.1: only one group may leave out"),
+        (Groups(groups=(Group(process=F), Group(process=F))), "groups.1: only one group may omit"),
         (Groups(groups=(Group(process=F, joins_at=5, leaves_at=5),)), "groups.0.leaves_at: must come after joins_at"),
         (Groups(groups=(Group(process=Uniform(size=11)),)), "groups.0.process.size: must not exceed"),
         (AllOf(processes=(F, Bernoulli(probabilities=2.0))), "processes.1.probabilities: must lie in (0, 1]"),

@@ -156,9 +156,9 @@ def test_corrupted_byte_never_yields_a_different_schedule(tmp_path: Path) -> Non
         ({"clients": 30}, "matrix has shape (8, 3) of uint8, expected 8 x 4"),
         ({"rounds": 0}, "must be at least 1, got 0"),
         ({"hash": "0" * 64}, "does not match the hash"),
-        ({"hash": 5}, "hash is not a single text"),
-        ({"rounds": np.arange(8)}, "rounds is not a single whole number"),
-        ({"clients": 21.0}, "clients is not a single whole number"),
+        ({"hash": 5}, "hash is not a single string"),
+        ({"rounds": np.arange(8)}, "rounds is not a single integer"),
+        ({"clients": 21.0}, "clients is not a single integer"),
         ({"matrix": np.asfortranarray(PACKED)}, "store it row by row"),
         (
             {"matrix": PACKED | np.uint8(1), "hash": sha256((PACKED | np.uint8(1)).tobytes()).hexdigest()},

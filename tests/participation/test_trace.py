@@ -157,7 +157,7 @@ def test_long_error_list_is_truncated(tmp_path: Path) -> None:
 
 def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
     world = write(tmp_path, "0,0,10\n0,20,40\n")
-    with pytest.raises(ScenarioError, match=r"trace\.csv:3:1: end_s: lies beyond length_s \(30\), got 40"):
+    with pytest.raises(ScenarioError, match=r"trace\.csv:3:1: end_s: must not exceed length_s \(30\), got 40"):
         Trace(file="trace.csv", round_s=1, length_s=30).process(world)
 
 

@@ -75,7 +75,7 @@ class BufferedServer:
             yield "buffer", f"{text} {largest} updates"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for server options that conflict with the client count, or an invalid file."""
+        """Yield (key, error message) for server options that conflict with the client count, and for invalid files."""
         num_clients = world.num_clients
         if self.is_simulated and (self.concurrency or 0) > num_clients:
             yield "concurrency", f"must not exceed the number of clients ({num_clients}), got {self.concurrency}"

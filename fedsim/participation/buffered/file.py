@@ -71,7 +71,7 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except KeyError as error:
-        raise ScenarioError(f"{path}: is not a schedule of a buffered server: it lacks {error}") from None
+        raise ScenarioError(f"{path}: is not a schedule of a buffered server: it lacks the array {error}") from None
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, TypeError, ValueError) as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
     return schedule
@@ -85,7 +85,7 @@ def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple
             raise ValueError(f"{name} is not a list of non-negative {'times' if name in TIME_COLUMNS else 'integers'}")
     times = arrays["step_s"].tolist()
     if len(np.unique(arrays["number"])) < len(arrays["number"]):
-        raise ValueError("two jobs have the same number")
+        raise ValueError("two training jobs in the file have the same job number")
     dispatched, arrived, dropped = ([list[Job]() for _ in times] for _ in range(3))
     for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
         job = Job._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)]])

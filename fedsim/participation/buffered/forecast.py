@@ -15,7 +15,7 @@ from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 
 class UpcomingBuffers:
-    """Uses the next few buffers of an asynchronous server as a sample of the cohorts that it could receive.
+    """Samples possible cohorts of an asynchronous server by looking ahead at the next few steps of its schedule.
 
     A finite schedule restarts from its first step when it ends.
     """
@@ -32,7 +32,7 @@ class UpcomingBuffers:
         self._num_steps_read = 0
 
     def sample(self, step: int) -> list[Cohort]:
-        """Return the cohorts of `count` consecutive server steps, starting at `step` and all labeled as that step."""
+        """Return the cohorts of `count` consecutive server steps from `step` on. Each gets `step` as its round."""
         last = step + self._count - 1
         if self._num_steps_read > last:
             self._rewind()

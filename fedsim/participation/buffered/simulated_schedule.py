@@ -147,7 +147,7 @@ class _Simulation:
             self._dispatched, self._repeats = [], Counter()
 
     def _wait_for_job(self, buffered: int) -> Job:
-        """Start clients in all free slots, advance the clock until a training job ends, and return that job."""
+        """Start as many clients as `concurrency` allows, advance the clock until a job ends, and return that job."""
         idle, round_s = self._idle, self._server.round_s
         if self._free_slots:
             idle.advance(floor(self._now / round_s) + 1)
@@ -180,7 +180,7 @@ class _Simulation:
         self._free_slots += 1
 
     def _count_failure(self, cause: str, buffered: int) -> None:
-        """Count an idle round or a dropped update. Raise ScenarioError after too many in a row."""
+        """Count a dropped update or a round without available clients. Raise ScenarioError after too many in a row."""
         self._failures[cause] += 1
         if self._failures.total() <= self._max_failures:
             return
@@ -196,7 +196,10 @@ class _Simulation:
 
 
 def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, DropReason]]:
-    """Yield each training job's number and random draws: a number to pick the client, a time factor and a fault."""
+    """Yield the random draws of each asynchronous training job.
+
+    Each item is (job number, uniform number that picks the client, factor on the job's duration, injected fault).
+    """
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)
         uniforms = rng.draw_uniforms(rng.derive_key(clock.seed, "server.dispatch"), numbers)

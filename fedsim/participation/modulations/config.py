@@ -38,7 +38,7 @@ class Modulation(ABC):
         """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
 
     def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
-        """Return the probability that an available client stays in a round's cohort: one number, or one per client."""
+        """Return the probability that an available client is kept in a round: one number, or one per client."""
         return self.compute_factor(round)
 
     @property
@@ -51,7 +51,10 @@ class Modulation(ABC):
         return np.asarray(probabilities * np.mean([self.compute_factor(t) for t in range(1, self.period + 1)]))
 
     def find_probability_problems(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if required probabilities are unknown, or a client could never take part."""
+        """Yield (key, error message) if this time-varying pattern cannot be applied to the clients' probabilities.
+
+        That is the case if the pattern needs probabilities that are unknown, or if a client could never take part.
+        """
         if probabilities is None and self.needs_probabilities:
             yield "modulate.kind", f"{self.kind} {UNKNOWN_PROBABILITIES_MESSAGE}"
         never = (

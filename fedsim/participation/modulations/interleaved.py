@@ -32,14 +32,17 @@ class Interleaved(Modulation):
         return Sine(period=self.period, amplitude=self.amplitude).compute_factor(round)
 
     def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
-        """Return each client's probability of staying in a round's cohort: the sine factor, or 0 below the cutoff."""
+        """Return the probability that each available client is kept in a round.
+
+        It is the value of the sine wave, or 0 if the client's modulated participation probability is below `cutoff`.
+        """
         assert probabilities is not None, "checked when the process is built"
         factor = self.compute_factor(round)
         return np.where(probabilities * factor < self.cutoff, 0.0, factor)
 
     @property
     def needs_probabilities(self) -> bool:
-        """Always True, because each client's participation probability is compared with the cutoff."""
+        """Always True: this pattern needs the clients' participation probabilities to compare them with `cutoff`."""
         return True
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:

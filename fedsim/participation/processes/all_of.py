@@ -35,7 +35,7 @@ class AllOfProcess:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which all combined processes repeat, or None if a period is unknown."""
+        """The common period of the combined participation processes in rounds, or None if a period is unknown."""
         return periodicity.compute_common_period([periodicity.get_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:

@@ -95,7 +95,10 @@ class Cyclic(ParticipationWithProbabilities):
         return ((groups * window - passed) % self.period).astype(np.int32)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for probabilities outside (0, 1], or unequal ones with `phase: turns`."""
+        """Yield (key, error message) for invalid participation probabilities.
+
+        They must lie in (0, 1]. If groups of clients take turns (`phase: turns`), all clients must share one value.
+        """
         yield from super().find_problems()
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
             yield (

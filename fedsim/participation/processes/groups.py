@@ -71,7 +71,10 @@ class GroupsProcess:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which all groups repeat. None if unknown, or if a group joins late or leaves."""
+        """The number of rounds after which the participation probabilities of all client groups repeat.
+
+        It is None if a group's period is unknown, or if a group joins late or leaves early.
+        """
         periods = [periodicity.get_period(part) for part in self.parts]
         return periodicity.compute_common_period(periods) if self._is_permanent else None
 
@@ -134,10 +137,13 @@ class Groups(Participation):
             yield "groups", "needs at least one group"
         open_groups = [k for k, group in enumerate(self.groups) if group.share is None and group.size is None]
         if len(open_groups) > 1:
-            yield f"groups.{open_groups[1]}", "only one group may leave out share and size (it takes the rest)"
+            yield (
+                f"groups.{open_groups[1]}",
+                "only one group may omit both `share` and `size`; that group gets the remaining clients",
+            )
         shares = [group.share for group in self.groups if group.share is not None]
         if shares and any(group.size is not None for group in self.groups):
-            yield "groups", "give shares or sizes, not both"
+            yield "groups", "give shares or sizes, not both: use either `share` or `size` for all groups"
         total = fsum(shares)
         if shares and (total > 1 + 1e-9 or (not open_groups and total < 1 - 1e-9)):
             yield "groups", f"the shares add up to {total:g} instead of 1"

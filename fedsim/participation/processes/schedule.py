@@ -71,7 +71,7 @@ class Schedule(Participation):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the list of participants is missing, is empty or repeats a client."""
         if (self.cohorts is None) == (self.file is None):
-            yield "cohorts", "give either cohorts or a file"
+            yield "cohorts", "give either `cohorts` (the client IDs of each round) or `file`, but not both"
         if self.cohorts is not None and not self.cohorts:
             yield "cohorts", "needs at least one cohort (an empty round is written [])"
         for index, cohort in enumerate(self.cohorts or ()):

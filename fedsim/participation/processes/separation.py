@@ -142,7 +142,7 @@ class Separation(Participation):
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for invalid options of the availability process in `of`."""
+        """Yield (key, error message) for invalid options of the nested availability process (the option `of`)."""
         yield from prefix_problems("of", self.of.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
@@ -152,5 +152,5 @@ class Separation(Participation):
         yield from prefix_problems("of", self.of.find_population_problems(build_child_environment(world, 0)))
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
-        """Return a reason if the availability process in `of` never includes any client, and None otherwise."""
+        """Return a reason if the nested availability process never includes any client, and None otherwise."""
         return self.of.explain_no_participants(build_child_environment(world, 0), rounds)

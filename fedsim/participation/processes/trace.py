@@ -113,7 +113,7 @@ class Trace(Participation):
             problems += table.build_row_problems(
                 end - begin > length,
                 "end_s",
-                lambda row: f"lies beyond length_s ({length:g}), got {end[row] - begin:g}",
+                lambda row: f"must not exceed length_s ({length:g}), got {end[row] - begin:g}",
             )
         table.raise_problems(problems)
         return self._build_process(world, begin, length, clients.astype(np.int64), start, end)

@@ -124,7 +124,9 @@ def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: FileSigna
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
     if missing:
         names = ", ".join(name.removesuffix(".npy") for name in missing)
-        raise ScenarioError(f"{path}: not a schedule file: lacks {names} (it needs matrix, rounds, clients, hash)")
+        raise ScenarioError(
+            f"{path}: not a schedule file: lacks {names} (the required arrays are matrix, rounds, clients and hash)"
+        )
     rounds, clients = (int(_read_scalar(archive, name)) for name in ("rounds", "clients"))
     if rounds < 1 or clients < 1:
         raise ScenarioError(f"{path}: rounds and clients must be at least 1, got {rounds} and {clients}")
@@ -151,7 +153,7 @@ def _read_scalar(archive: zipfile.ZipFile, name: str) -> Any:
     with archive.open(f"{name}.npy") as member:
         value = np.lib.format.read_array(member, allow_pickle=False)
     if value.size != 1 or value.dtype.kind not in ("U" if name == "hash" else "iu"):
-        raise ValueError(f"{name} is not a single {'text' if name == 'hash' else 'whole number'}")
+        raise ValueError(f"{name} is not a single {'string' if name == 'hash' else 'integer'}")
     return value.reshape(-1)[0]
 
 

@@ -201,7 +201,10 @@ def draw_gap_histogram(axes: Axes, summary: ScheduleSummary) -> None:
 
 
 def draw_label_distribution(axes: Axes, label_counts: Counts, rates: Vector) -> None:
-    """Plot each class's share of all data and of the participants' data, and its correlation with participation."""
+    """Plot how client participation shifts the class distribution.
+
+    The plot shows each class's share of all data and of the participants' data, and its correlation with participation.
+    """
     overall, sampled = compute_label_shares(rates, label_counts)
     correlations = compute_label_correlations(rates, label_counts)
     shown = np.arange(len(overall)) if len(overall) <= 20 else np.sort(np.argsort(-np.abs(sampled - overall))[:20])

@@ -129,7 +129,7 @@ def summarize_process(process: ParticipationProcess, rounds: int) -> ScheduleSum
 
 
 def compute_label_correlations(rates: Vector, label_counts: Counts) -> Vector:
-    """For each class, return the correlation between the clients' participation rates and their share of that class.
+    """For each class, correlate how often the clients take part with the share of that class in their data.
 
     Clients without examples are left out. The result is NaN where the rates or the shares do not vary.
     """

@@ -16,7 +16,7 @@ CLIENTS_KEY = ("evaluate", "clients")
 
 @register_check("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
 def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterator:
-    """Require `evaluate.clients` if an option is set that extends per-client evaluation, such as `held_out`."""
+    """Require per-client evaluation (`evaluate.clients`) if an option that needs it, such as `held_out`, is set."""
     if evaluate.clients is None:
         key = next(key for key in ("personal_epochs", "last_seen", "held_out") if getattr(evaluate, key))
         yield CLIENTS_KEY, f"is required with {key}; give `all` or a number of clients"
@@ -26,7 +26,7 @@ def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterat
 def check_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> ProblemIterator:
     """Reject per-client evaluation if the dataset has no examples, or has fewer clients than are requested."""
     if data.dataset == "quadratic":
-        yield CLIENTS_KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
+        yield CLIENTS_KEY, "the dataset quadratic has no examples to evaluate; remove this key and use test_loss"
     elif isinstance(evaluate.clients, int) and data.num_clients is not None and evaluate.clients > data.num_clients:
         yield (
             CLIENTS_KEY,
@@ -41,7 +41,8 @@ def check_global_model_exists(evaluate: EvaluationConfig, strategy: Any) -> Prob
     if strategy.name == "gossip":
         yield (
             CLIENTS_KEY,
-            "gossip has no global model; the nodes' models are reported as node_accuracy_mean and similar",
+            "gossip has no global model to evaluate; remove this key. Metrics such as node_accuracy_mean "
+            "describe the clients' own models",
         )
 
 
@@ -49,12 +50,15 @@ def check_global_model_exists(evaluate: EvaluationConfig, strategy: Any) -> Prob
 def check_metric_exists(evaluate: EvaluationConfig, task: LearningTask | None) -> ProblemIterator:
     """Require at least one entry in `task.metrics` for per-client evaluation, which uses the first one."""
     if task is not None and task.metrics == ():
-        yield CLIENTS_KEY, "uses the first of task.metrics, which is empty; add a metric"
+        yield CLIENTS_KEY, "needs a metric, but task.metrics is empty; add a metric to task.metrics"
 
 
 @register_check("evaluate.clients")
 def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTrainingConfig) -> ProblemIterator:
-    """Reject per-client evaluation with a Flower app, and fine-tuning before evaluation with custom training."""
+    """Reject per-client evaluation options that user-defined local training does not support.
+
+    A Flower app rules out per-client evaluation. A custom `client.work` rules out fine-tuning before the evaluation.
+    """
     if client.app is not None:
         yield CLIENTS_KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"
     elif evaluate.personal_epochs is not None and not isinstance(client.work, BuiltInTraining):
@@ -66,7 +70,11 @@ def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTr
 def check_held_out_arrivals(server: Any) -> ProblemIterator:
     """Reject held-out clients if an asynchronous server replays a fixed list of client arrivals."""
     if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
-        yield ("evaluate", "held_out"), "cannot change a fixed list of arrivals; leave the clients out of that list"
+        yield (
+            ("evaluate", "held_out"),
+            "cannot be combined with a fixed list of arrivals (server.arrivals or server.file); "
+            "remove this key, and leave the held-out clients out of that list",
+        )
 
 
 @register_check("stop.metric")
@@ -87,6 +95,9 @@ def check_stop_client_metric(
 def check_validation_split(validation: Any, data: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject a validation split if fedsim has no training examples from which to hold it out."""
     if data.dataset == "quadratic":
-        yield ("validation",), "quadratic has no examples to hold out; test_loss is the objective itself"
+        yield ("validation",), "the dataset quadratic has no examples to hold out; remove this key and use test_loss"
     elif client.app is not None:
-        yield ("validation",), "a Flower app reads its own training examples, from which nothing can be held out"
+        yield (
+            ("validation",),
+            "a Flower app reads its own training examples, so fedsim cannot hold out a validation set; remove this key",
+        )

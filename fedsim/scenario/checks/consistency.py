@@ -44,7 +44,10 @@ def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
 
 
 def _run_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
-    """Run the checks whose triggers match the scenario. With `per_strategy`, run only the per-strategy checks."""
+    """Run the registered checks that apply to a scenario's settings, and yield (key path, error message) pairs.
+
+    With `per_strategy`, only the checks that are repeated for each strategy of a comparison run.
+    """
     for check in list_checks():
         if (per_strategy and not check.for_each_strategy) or any(
             name not in sections for name in check.required_sections
@@ -98,7 +101,7 @@ def check_probabilities_are_known(
     if devices is not None and devices.can_drop_clients:
         reason = "the probability of replying in time also depends on the devices"
     elif _are_probabilities_unknown(data, participation, folder):
-        reason = f"participation of kind {participation.kind} does not provide these probabilities here"
+        reason = f"participation of kind {participation.kind} has no known probabilities with these options"
     else:
         return
     advice = "give a list with one probability per client, or `probabilities: estimated`"

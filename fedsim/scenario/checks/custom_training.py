@@ -22,7 +22,7 @@ def _find_custom_training_key(client: LocalTrainingConfig) -> str | None:
 
 @register_check("client.app", "client.work")
 def check_custom_training_gossip(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
-    """Reject user-defined local training with gossip, which has no server model for it to start from."""
+    """Reject user-defined local training with gossip: it starts from the server's model, but gossip has no server."""
     key = _find_custom_training_key(client)
     if key is not None and strategy.name == "gossip":
         yield (
@@ -62,7 +62,7 @@ def check_app_step_counts(client: LocalTrainingConfig, strategy: Any) -> Problem
 
 @register_check("client.work", for_each_strategy=True)
 def check_zeroth_order_strategy(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
-    """Reject zeroth-order training, which sends only scalars, with a strategy that needs models or extra vectors."""
+    """Reject zeroth-order training if the strategy needs models or extra vectors; its clients send only scalars."""
     if client.work.sends_scalars and strategy.name == "stock":
         text = "sends scalars, but Flower's built-in strategies need models; choose another strategy"
         yield ("client", "work"), f"{client.work.name} {text}"

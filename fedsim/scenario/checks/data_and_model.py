@@ -24,7 +24,7 @@ def check_data_files(data: Any, folder: str) -> ProblemIterator:
 
 @register_check("data.dataset=quadratic")
 def check_quadratic_dataset_model(data: Any, model: Any) -> ProblemIterator:
-    """Require the model `point` for the dataset `quadratic`."""
+    """Require the model `point`, a plain parameter vector, for the synthetic dataset `quadratic`."""
     if model.name != "point":
         yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
 
@@ -38,17 +38,20 @@ def check_quadratic_has_no_batches(client: LocalTrainingConfig) -> ProblemIterat
 
 @register_check("model.name=point")
 def check_point_model_dataset(data: Any, model: Any) -> ProblemIterator:
-    """Require the dataset `quadratic` for the model `point`."""
+    """Reject the model `point`, a plain parameter vector, with any dataset but the synthetic `quadratic`."""
     if data.dataset != "quadratic":
         yield ("model", "name"), f"the model point requires the dataset quadratic, got {data.dataset}"
 
 
 @register_check("model.name=point")
 def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
-    """Check that the `point` model starts with the same dimension as the centers of the `quadratic` dataset."""
+    """Check that the initial parameter vector has the same dimension as the clients' quadratic objectives."""
     wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.initial_points[0])
     if wanted not in (None, given):
-        yield ("model", "init"), f"has {given} numbers, but each center has {wanted}"
+        yield (
+            ("model", "init"),
+            f"has {given} numbers, but each center in data.centers has {wanted}; the lengths must match",
+        )
 
 
 @register_check("data.dataset=quadratic")
@@ -68,7 +71,7 @@ def check_pretrained_model(data: Any, model: Any, folder: str) -> ProblemIterato
     if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
         return
     if not data.text_columns:
-        yield ("data", "text"), "is required for the model huggingface: name the column of text"
+        yield ("data", "text"), "is required for the model huggingface: give the name of the text column"
     elif model.head == "image_classification" or (model.head != "causal_lm" and data.text is None):
         wanted = "causal_lm" if data.label is None else "sequence_classification"
         yield (

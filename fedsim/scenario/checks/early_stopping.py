@@ -36,15 +36,15 @@ def check_stop_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
 
 @register_check("stop")
 def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Devices | None) -> ProblemIterator:
-    """Reject an early stopping condition on a quantity that this dataset, strategy or device setting never measures."""
+    """Reject an early stopping condition on a quantity that the run never measures, such as simulated time."""
     quadratic, gossip = data.dataset == "quadratic", strategy.name == "gossip"
     reason = None
     if stop.metric == "distance" and not quadratic:
-        reason = "only quadratic has a known optimum; test_loss is measured"
+        reason = "only the dataset quadratic has a known optimum; use test_loss"
     elif stop.metric is not None and "accuracy" in stop.metric and quadratic:
-        reason = "quadratic has no labels; test_loss and distance are measured"
+        reason = "the dataset quadratic has no labels; use test_loss or distance"
     elif stop.metric is not None and stop.metric.startswith("node_") and not gossip:
-        reason = "only gossip has a model per node; test_loss and test_accuracy are measured"
+        reason = "only gossip has a model per node; use test_loss or test_accuracy"
     if reason is not None:
         yield ("stop", "metric"), f"{stop.metric} is never measured in this run: {reason}"
     if stop.max_virtual_s is not None and devices is None:

@@ -19,7 +19,7 @@ def check_node_count(data: Any, engine: Any) -> ProblemIterator:
 
 @register_check("engine.hosts")
 def check_host_count(data: Any, engine: Any) -> ProblemIterator:
-    """Reject more worker processes (`engine.hosts`) than the default number of client groups (`engine.nodes`)."""
+    """If `engine.nodes` is not set, reject more worker processes than the default number of client groups (nodes)."""
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
         text = (

@@ -16,7 +16,7 @@ _PERIODIC_CORRECTIONS = ("scaffnew", "amplified_scaffold")
 
 @register_check("model.lora")
 def check_lora_initialization(model: Any) -> ProblemIterator:
-    """Reject initializers that would randomize the LoRA factor B, because round 0 must be the base model."""
+    """Reject initializers that would randomize the LoRA matrix B, because training must start from the base model."""
     init = getattr(model, "init", "module")
     if find_lora(model) is not None and init != "module" and not isinstance(init, WeightsFile):
         text = f"{init} would reinitialize the LoRA adapters, but their factor B must start at zero"

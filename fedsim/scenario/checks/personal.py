@@ -18,7 +18,7 @@ def check_personalization_has_server(personal: Any, strategy: Any) -> ProblemIte
 
 @register_check("personal")
 def check_personalization_training(personal: Any, client: LocalTrainingConfig) -> ProblemIterator:
-    """Reject custom local training with a method that changes the local steps."""
+    """Reject user-defined local training with a personalization method that changes the local training steps."""
     if personal.changes_training and not client.uses_built_in_training:
         key = "work" if client.app is None else "app"
         text = f"{personal.method} changes the local steps, but client.{key} runs its own training loop"

@@ -56,11 +56,11 @@ def check_participation_is_independent(
     """Reject a strategy option that assumes independent client participation if the scenario does not have it."""
     option = strategy.get_option_needing_independence()
     if devices is not None and devices.can_drop_clients:
-        reason = "here the participants also depend on the devices"
+        reason = "the participants also depend on the device speeds"
     elif not is_independent_bernoulli(participation):
-        reason = f"participation of kind {participation.kind} is not independent here"
+        reason = f"participation of kind {participation.kind} is not independent with these options"
     else:
         return
-    advice = "give `probabilities` as a list with one per client to use it as a heuristic"
+    advice = "give `probabilities` as a list (one per client) to use this option anyway"
     text = f"{getattr(strategy, option)} assumes that clients participate independently, but {reason}; {advice}"
     yield ("strategy", option), text

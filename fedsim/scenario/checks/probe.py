@@ -27,7 +27,7 @@ def check_probe_participation(probe: Any, participation: Participation) -> Probl
     """Require random participation for the bias and variance probe, which resamples the participants of a round."""
     fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
     if fixed:
-        text = f"needs random participation, but kind: {fixed[0]} is fixed; use a random kind such as bernoulli"
+        text = f"needs random participation, but `kind: {fixed[0]}` is not random; use a random kind such as bernoulli"
         yield ("probe",), text
 
 
@@ -54,7 +54,7 @@ def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
     The probe collects only the clients' current and stored updates.
     """
     if rule.has_client_models:
-        return f"in {rule.name} clients train from their own models, so there is no full update at the server's model"
+        return f"in {rule.name} clients train from their own models, but the probe needs updates from the global model"
     correction, empty_cohort = rule.get_correction(), Cohort(1, np.zeros(0, np.int64))
     empty = np.zeros(0, np.float32)
     requests = [*rule.ask(rule.start(empty, population), empty_cohort).values()]
@@ -81,16 +81,17 @@ def check_probed_strategy(probe: Any, strategy: Any) -> ProblemIterator:
 
 @register_check("probe.family")
 def check_probed_family(probe: Any) -> ProblemIterator:
-    """Require that the extra strategies in `probe.family` are linear in the client updates and correct no drift.
+    """Check the additional strategies whose bias and variance the probe estimates (`probe.family`).
 
-    The probe reuses the client updates of the actual run for them.
+    They must be linear in the client updates and have no drift correction, because the probe reuses the client updates
+    of the actual run for them.
     """
     for number, rule in enumerate(probe.family):
         reason = ""
         if not isinstance(rule, Rule):
             reason = "has no server update to probe"
         elif not rule.linear:
-            reason = "is not linear in the clients' updates, so its update has no coefficients"
+            reason = "is not linear in the clients' updates, which probe.family requires; remove it from the list"
         elif rule.get_correction() is not None:
             reason = "uses a drift correction, which would change the clients' updates"
         elif _requests_dot_products(rule):

@@ -39,7 +39,10 @@ class SearchRange:
 
 @dataclass(frozen=True, kw_only=True)
 class SearchOptions:
-    """The options of a hyperparameter search. All other keys are dotted scenario keys with a range or a list."""
+    """The options of a hyperparameter search, such as its algorithm and number of trials.
+
+    All other keys under `sweep:` are dotted scenario keys, each with a range or a list of values.
+    """
 
     search: Literal["tpe", "random"]
     """The search algorithm. `tpe` is Optuna's tree-structured Parzen estimator (Bergstra et al. 2011), which learns
@@ -69,7 +72,7 @@ class ParsedSearch:
 
     @property
     def ranges(self) -> dict[str, tuple[Any, ...]]:
-        """The keys of the search space that have a range and not a list, each mapped to an empty tuple."""
+        """The hyperparameters that are searched over a continuous or integer range, each mapped to an empty tuple."""
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 
 

@@ -84,10 +84,16 @@ def check_strategy_supports_async(server: Any, strategy: Any) -> ProblemIterator
     remedy = "use `server: {kind: rounds}` or another strategy"
     name = strategy.name
     if not isinstance(strategy, Rule):
-        yield ("strategy", "name"), f"{name} is not an aggregation rule with one server model; {remedy}"
+        yield (
+            ("strategy", "name"),
+            f"{name} does not aggregate updates into one server model, as a buffered server requires; {remedy}",
+        )
         return
     if strategy.has_client_models:
-        yield ("strategy", "name"), f"{name} sends its model to the clients between rounds; {remedy}"
+        yield (
+            ("strategy", "name"),
+            f"{name} sends its model to the clients between rounds, which a buffered server cannot do; {remedy}",
+        )
     correction = strategy.get_correction()
     if correction is not None and correction.full_participation_reason is not None:
         yield (
@@ -103,4 +109,4 @@ def check_strategy_supports_async(server: Any, strategy: Any) -> ProblemIterator
         yield ("strategy", "probabilities"), f"{text}; give a list or `probabilities: estimated`"
     elif server.arrivals is None and (option := strategy.get_option_needing_independence()) is not None:
         text = f"{getattr(strategy, option)} assumes that clients participate independently, but arrivals do not"
-        yield ("strategy", option), f"{text}; give `probabilities` as a list to use it as a heuristic"
+        yield ("strategy", option), f"{text}; give `probabilities` as a list to use this option anyway"

@@ -1,6 +1,6 @@
 """A decorator that registers a scenario check and names the settings that trigger it.
 
-    @about("client.clip_update")
+    @register_check("client.clip_update")
     def check_clipping_has_server(strategy, client):
         if strategy.name == "gossip":
             yield ("client", "clip_update"), "clips updates sent to a server, but gossip has no server"
@@ -77,7 +77,10 @@ def _parse_trigger(text: str) -> CheckTrigger:
 
 
 def get_dry_run_client_count(rule: Any) -> int:
-    """Return the number of clients for a dry run of an aggregation rule: one per listed probability, or else two."""
+    """Return how many clients to use in a small test run of an aggregation rule during validation.
+
+    This is the length of the rule's list of participation probabilities, or 2 if it has no such list.
+    """
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2
 

@@ -23,7 +23,10 @@ def check_uplink_has_a_server(uplink: Any, strategy: Any) -> ProblemIterator:
 
 @register_check("uplink", for_each_strategy=True)
 def check_sparsified_fisher_weighting(uplink: Any, strategy: Any) -> ProblemIterator:
-    """Reject sparsification with Fisher-weighted averaging, whose two sums would keep different entries."""
+    """Reject lossy compression with Fisher-weighted averaging.
+
+    That strategy divides two sums entry by entry, and sparsification would keep different entries in each sum.
+    """
     if getattr(strategy, "needs_fisher", False) and not uplink.is_lossless(HUGE_VECTOR_SIZE):
         text = f"{strategy.name} divides two sums entry by entry, but {uplink.codec} compresses them separately"
         yield ("uplink", "codec"), f"{text}; remove the uplink section"

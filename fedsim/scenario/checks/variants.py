@@ -60,7 +60,7 @@ class RawVariant:
         return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
     def to_compare_key(self, key: str) -> str:
-        """Convert a scenario key to its location in this entry of `compare:`, for error messages."""
+        """Return the key under which this `compare:` entry overrides a scenario key, for use in error messages."""
         relative_key = key.removeprefix("strategy").removeprefix(".") if self.is_named_after_strategy else key
         return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 

@@ -67,7 +67,8 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
         if stop.patience > num_evaluations:
             yield (
                 ("stop", "patience"),
-                f"has no effect, because there are only {num_evaluations} evaluations between the first and the last",
+                f"has no effect, because there are only {num_evaluations} evaluations between the first and the last; "
+                "lower it, or evaluate more often",
             )
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
     yield from _find_server_mismatches(scenario)
@@ -92,7 +93,7 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
     """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
-        yield "probabilities", f"is for `normalise: inverse_probability` and has no effect with {divides_by}"
+        yield "probabilities", f"has no effect with `normalise: {divides_by}`; only inverse_probability uses it"
 
 
 def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:

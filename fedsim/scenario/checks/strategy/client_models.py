@@ -14,14 +14,17 @@ def _keeps_own_models(strategy: Any) -> bool:
 
 @register_check("memory.dtype", for_each_strategy=True)
 def check_client_model_dtype(strategy: Any, memory: MemoryOptions) -> ProblemIterator:
-    """Reject a `memory.dtype` below float32 if clients store their own models, which it would round repeatedly."""
+    """Require `memory.dtype: float32` if clients store their own models, which would lose precision in every round."""
     if _keeps_own_models(strategy):
         yield ("memory", "dtype"), f"{strategy.name} stores the clients' models and needs float32, got {memory.dtype}"
 
 
 @register_check("uplink", for_each_strategy=True)
 def check_client_model_compression(strategy: Any, uplink: Any) -> ProblemIterator:
-    """Reject compression if clients train while offline, because the server lacks the model that they started from."""
+    """Reject update compression for strategies whose clients keep training while they are unavailable.
+
+    The server does not have the models that these clients started from, so it could not decode their updates.
+    """
     if _keeps_own_models(strategy) and strategy.rule.trains_offline:
         text = f"compresses updates, but in {strategy.name} clients send models that they trained while unavailable"
         yield ("uplink",), f"{text}; remove this section"

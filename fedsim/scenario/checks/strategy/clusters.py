@@ -40,7 +40,7 @@ def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
 
 @register_check("client.app")
 def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
-    """Reject a Flower app if clients are assigned to clusters by their training loss, which fedsim cannot compute."""
+    """Reject a Flower app if clients are assigned to clusters by training loss; fedsim cannot access the app's data."""
     if _is_clustered(strategy) and strategy.num_initial_models > 1:
         yield (
             ("client", "app"),
@@ -54,7 +54,8 @@ def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterat
     if strategy.name != "gossip" and not _is_clustered(strategy):
         yield (
             ("model", "init"),
-            f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
+            "lists several initial models, which only gossip and clustered strategies support; "
+            f"for {strategy.name}, give one list of numbers",
         )
     elif _is_clustered(strategy) and len(model.initial_points) != strategy.num_initial_models:
         text = f"takes one starting point for each of its models ({strategy.num_initial_models})"

@@ -77,7 +77,10 @@ def _get_full_participation_correction(strategy: Any) -> Any:
 
 
 def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
-    """Return whether an aggregation rule equals FedAvg under full participation, when both use a drift correction."""
+    """Return whether an aggregation rule gives the same model as FedAvg if all clients take part.
+
+    Both are run with the given client drift correction on a small quadratic problem.
+    """
     count = get_dry_run_client_count(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]

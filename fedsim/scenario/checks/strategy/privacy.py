@@ -29,14 +29,19 @@ def check_clipping_has_server(client: LocalTrainingConfig, strategy: Any) -> Pro
 def check_sensitivity_is_known(strategy: Any) -> ProblemIterator:
     """Reject differential privacy noise if the maximum influence of one client on the aggregate is unknown."""
     if type(strategy) is not FedAvg:
-        yield NOISE_KEY, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
+        yield (
+            NOISE_KEY,
+            "is not available in a subclass of fedavg, because the noise is calibrated "
+            "to the built-in aggregation; use fedavg itself, or remove this key",
+        )
     if strategy.correction is not None:
         text = "cannot be combined with a correction, whose extra vectors and starting points are not clipped"
         yield NOISE_KEY, f"{text}; remove one of them"
     if strategy.normalise == "inverse_probability" and strategy.probabilities == "estimated":
         yield (
             NOISE_KEY,
-            "needs a bound on each client's weight, which estimated probabilities lack; list the probabilities",
+            "needs a bound on each client's weight, but `probabilities: estimated` gives no such bound; "
+            "give the probabilities as a list",
         )
 
 
@@ -68,7 +73,11 @@ def check_every_sampled_client_replies(
 ) -> ProblemIterator:
     """Reject privacy accounting if sampled clients can drop out, because of deadlines, faults or errors."""
     if devices is not None or faults is not None or on_client_error == "drop":
-        yield DELTA_KEY, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
+        yield (
+            DELTA_KEY,
+            "privacy accounting assumes that every sampled client replies; "
+            "remove `devices`, `faults` and `on_client_error: drop`",
+        )
 
 
 @register_check("strategy.dp_delta", for_each_strategy=True)
@@ -117,10 +126,16 @@ def _check_sampling(strategy: Any, participation: Any) -> Iterator[str]:
     elif kind is Bernoulli:
         p = participation.probabilities
         if not (isinstance(p, float | int) or (isinstance(p, tuple | list) and len(set(p)) == 1)):
-            yield f"{supported}; here the probabilities differ"
+            yield f"{supported}; in this scenario, the probabilities differ"
         elif by_participants:
-            yield "needs normalise: population here; participants divides by the cohort size, which has no noise"
+            yield (
+                "needs `normalise: population` with bernoulli participation, because `normalise: participants` "
+                "divides by the cohort size, which the noise does not protect"
+            )
     elif kind is Uniform and by_participants and strategy.weights != "uniform":
-        yield "needs weights: uniform here; the sum is divided by the participants' total weight, which has no noise"
+        yield (
+            "needs `weights: uniform` with `normalise: participants`, because the sum is divided by the "
+            "participants' total weight, which the noise does not protect"
+        )
     if participation.has_modifiers:
         yield "cannot be combined with participation.modulate or participation.select; remove them"
