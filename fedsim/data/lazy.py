@@ -145,7 +145,10 @@ class LazyData(Partitioned):
         return cast("LazyArray", self.x)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Read the examples at `positions` (clients, batch) of the given clients, without random augmentation."""
+        """Read a batch of training examples for each given client, without random augmentation.
+
+        `positions` has the shape (clients, batch), and holds indices into each client's own examples.
+        """
         index = self.find_example_indices(clients, positions)
         return Examples(self.features[index], self.y[index])
 
@@ -173,7 +176,10 @@ class LazyData(Partitioned):
 
 
 def create_row_numbers(start: int, stop: int) -> Ints:
-    """Return a column of row numbers, which replaces the real features while the examples are partitioned."""
+    """Return the row numbers from `start` to `stop` as an (n, 1) array of placeholder features.
+
+    The placeholders are partitioned among the clients, so that the real features need not be loaded.
+    """
     return np.arange(start, stop, dtype=np.int64)[:, None]
 
 

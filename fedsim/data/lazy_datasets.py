@@ -123,7 +123,7 @@ class DatasetReader:
         expected = self.targets[number][index]
         if not _are_targets_equal(y, np.asarray(expected)):
             raise ExampleError(
-                f"{self.describe_row(row)} has the target {y!s:.60}, but {expected!s:.60} was read for it before "
+                f"{self.describe_row(row)} now has the target {y!s:.60}, but had {expected!s:.60} before "
                 "training; make the dataset's `targets` match its items, and do not randomize the targets"
             )
         return x

@@ -57,14 +57,14 @@ def plot_partition(summary: DataSummary, title: str, subtitle: str) -> bytes:
     figure.text(0.075, 0.9, subtitle, fontsize=9.5, color=_MUTED_COLOR, parse_math=False)
 
     colors = _choose_colors(shares.shape[1])
-    _draw_sizes(above, sizes, edges)
-    _draw_shares(below, shares, edges, colors)
-    _draw_shares(overall, summary.overall_label_shares[None], np.array([0, 1]), colors)
+    _plot_client_sizes(above, sizes, edges)
+    _plot_label_shares(below, shares, edges, colors)
+    _plot_label_shares(overall, summary.overall_label_shares[None], np.array([0, 1]), colors)
     for axes in (above, below, overall):
         _style_axes(axes)
     below.set_ylabel("share of each label", color=_TEXT_COLOR)
     below.set_xlabel(_format_x_label(summary, bars), color=_TEXT_COLOR)
-    _draw_client_ids(below, summary.sampled_clients[order])
+    _label_client_axis(below, summary.sampled_clients[order])
     overall.set_yticks([])
     overall.set_xticks([0.5], ["all"])
     _draw_legend(overall, summary.overall_label_shares, colors)
@@ -89,7 +89,7 @@ def _choose_colors(labels: int) -> list[str]:
     return [to_hex(colormaps["viridis"](k / (labels - 1))) for k in range(labels)]
 
 
-def _draw_sizes(axes: Axes, sizes: npt.NDArray[np.int64], edges: npt.NDArray[np.int64]) -> None:
+def _plot_client_sizes(axes: Axes, sizes: npt.NDArray[np.int64], edges: npt.NDArray[np.int64]) -> None:
     median = [float(np.median(sizes[a:b])) for a, b in pairwise(edges.tolist())]
     width = np.diff(edges) * (0.84 if len(edges) <= 101 else 1.0)
     axes.bar((edges[:-1] + edges[1:]) / 2, median, width=width, color="#5B6C8F")
@@ -103,7 +103,7 @@ def _draw_sizes(axes: Axes, sizes: npt.NDArray[np.int64], edges: npt.NDArray[np.
     axes.set_ylabel("examples", color=_TEXT_COLOR)
 
 
-def _draw_shares(axes: Axes, shares: Floats, edges: npt.NDArray[np.int64], colors: list[str]) -> None:
+def _plot_label_shares(axes: Axes, shares: Floats, edges: npt.NDArray[np.int64], colors: list[str]) -> None:
     tops = np.zeros((shares.shape[1] + 1, len(edges)))
     tops[1:, :-1] = np.cumsum(shares, axis=1).T
     tops[:, -1] = tops[:, -2]  # A step plot needs its last value twice.
@@ -116,7 +116,7 @@ def _draw_shares(axes: Axes, shares: Floats, edges: npt.NDArray[np.int64], color
     axes.set_ylim(0, 1)
 
 
-def _draw_client_ids(axes: Axes, clients: npt.NDArray[np.int64]) -> None:
+def _label_client_axis(axes: Axes, clients: npt.NDArray[np.int64]) -> None:
     if len(clients) <= 50:
         axes.set_xticks(np.arange(len(clients)) + 0.5, [str(c) for c in clients], fontsize=7.5)
         axes.tick_params(axis="x", length=0)

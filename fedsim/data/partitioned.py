@@ -94,14 +94,18 @@ class Partitioned:
         return sum(array.nbytes for array in arrays)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Return copies of the examples at `positions` (clients, batch) within the given clients' training data.
+        """Return a batch of training examples for each given client, as copies.
 
+        `positions` has the shape (clients, batch), and holds indices into each client's own examples.
         A position beyond a client's last example gives that last example.
         """
         return self.select_examples(self.find_example_indices(clients, positions))
 
     def find_example_indices(self, clients: Ints, positions: Ints) -> Ints:
-        """Convert `positions` (clients, batch) within the clients' training data to indices into `x` and `y`."""
+        """Convert indices into each client's own examples to indices into the whole dataset (`x` and `y`).
+
+        `positions` and the result have the shape (clients, batch).
+        """
         starts, ends = self.offsets[clients], self.offsets[clients + 1]
         index: Ints = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
         return index

@@ -147,7 +147,10 @@ def _partition_dict_inputs(
 ) -> Partitioned:
     for key in ("divide_by", "normalise", "layout"):
         if _get_setting(config, key) is not None:
-            raise ScenarioError(f"data.{key}: cannot be applied to inputs that are a dict; prepare them in {source}")
+            raise ScenarioError(
+                f"data.{key}: cannot be applied to inputs that are a dict; remove this key, and preprocess the inputs "
+                f"in {source}"
+            )
     return _partition_examples(
         config, source, convert_dataset(packed, ColumnNames(), client_column or CLIENT_ID_ARRAY), seed
     )
@@ -191,7 +194,7 @@ def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any
         text = f"the mask `test` marks {'all' if test_mask.any() else 'none'} of the rows; mark only some as test rows"
         raise ScenarioError(f"data.dataset: {source}: {text}")
     if config.test_per_client is not None:
-        raise ScenarioError(f"data.test_per_client: {source} already marks the clients' test rows; leave it out")
+        raise ScenarioError(f"data.test_per_client: {source} already marks the clients' test rows; remove this key")
     if x is not None and len(x) == len(test_mask) and "x_test" not in arrays and "y_test" not in arrays:
         arrays |= {"x_test": x[test_mask], "y_test": arrays["y"][test_mask]}
     return test_mask
@@ -246,7 +249,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
     if "test" in arrays and not isinstance(partition, Natural) and not is_stored_input():
         text = "`test` marks the clients' local test rows, but there is no `client` array with client IDs"
-        raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
+        raise ScenarioError(f"data.dataset: {source}: {text}; for a global test set, give x_test and y_test")
     test_mask = _pop_client_test_mask(config, source, arrays)
     pooled = partition_arrays(
         arrays,
@@ -367,22 +370,23 @@ def contains_examples(value: Any) -> bool:
 
 
 def get_partitioning_keys(value: Any) -> tuple[str, ...]:
-    """Return the partitioning keys under `data` that are kept when Python examples replace a scenario's dataset.
+    """Return the `data` keys of a scenario that still apply when its dataset is replaced by examples from Python.
 
-    No key is kept if the examples come with client IDs.
+    These are the keys that control the partition and the test split.
+    None of them applies if the examples come with client IDs.
     """
     return (
         ()
-        if _has_clients(value) or not contains_examples(value)
+        if _has_client_ids(value) or not contains_examples(value)
         else ("clients", "partition", "test_fraction", "test_per_client")
     )
 
 
-def _has_clients(value: Any) -> bool:
+def _has_client_ids(value: Any) -> bool:
     """Return whether examples come with client IDs. In (train, test), only the training set counts."""
     if isinstance(value, Mapping):
-        return CLIENT_ID_ARRAY in value or _has_clients(value.get("train"))
-    return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_clients, value[:1])))
+        return CLIENT_ID_ARRAY in value or _has_client_ids(value.get("train"))
+    return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_client_ids, value[:1])))
 
 
 EXTENSION_POINT = ExtensionPoint(

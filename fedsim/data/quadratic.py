@@ -125,7 +125,10 @@ class Quadratic:
                     f"center {index} must be within +-{MAX_CENTER_COORDINATE:g}, or float32 overflows: {list(center)}",
                 )
         if isinstance(self.curvature, tuple) and len(self.curvature) != count:
-            yield "curvature", f"give one number or one for each of the {count} centers, got {len(self.curvature)}"
+            yield (
+                "curvature",
+                f"must be a single number, or a list with one number per center ({count}), got {len(self.curvature)}",
+            )
         if self.clients not in (None, count):
             yield "clients", f"must equal the number of centers ({count}), got {self.clients}"
 

@@ -54,7 +54,7 @@ class SeededClientData:
         return {**vars(self), "_data": attach_sources(self._data)}
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
-        """Return the examples at `positions` of some clients. Each example always gets the same random augmentation."""
+        """Return a batch of examples for each given client. An example always gets the same random augmentation."""
         examples, used_randomness = self._call_rows_and_detect_draws(clients, positions)
         if not used_randomness:
             return examples

@@ -47,7 +47,13 @@ class Lognormal:
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the largest client could be too large for any machine."""
         if self.mean + 5 * self.sigma > 20:
-            yield "mean", f"mean + 5 sigma must be at most 20 (5e8 examples), got {self.mean + 5 * self.sigma:g}"
+            yield (
+                "mean",
+                (
+                    "mean + 5 sigma must be at most 20, or a client could have over 5e8 examples; "
+                    f"got {self.mean + 5 * self.sigma:g}"
+                ),
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +152,10 @@ class SyntheticData:
         return self.num_examples.nbytes + test
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Generate the examples at `positions` (clients, batch) within the given clients' training data."""
+        """Generate a batch of training examples for each given client.
+
+        `positions` has the shape (clients, batch), and holds indices into each client's own examples.
+        """
         width = int(positions.max(initial=-1)) + 1
         if positions.shape[1] <= width:
             return _generate_examples(self.law, self.seed, clients, positions)
@@ -197,7 +206,7 @@ def _draw_client_sizes(config: Synthetic, seed: int) -> Ints:
 
 
 def _generate_test_set(config: Synthetic, seed: int) -> Examples:
-    """Generate the global test set, with equally many examples from clients that are evenly spaced over all ids."""
+    """Generate the global test set from evenly spaced clients, which contribute about equally many examples."""
     indices = np.arange(config.test_examples)
     drawn_from = min(config.clients, config.test_examples)
     clients = indices % drawn_from * config.clients // drawn_from
@@ -211,7 +220,10 @@ def _generate_test_set(config: Synthetic, seed: int) -> Examples:
 def _generate_examples(
     config: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example"
 ) -> Examples:
-    """Generate the synthetic examples at `positions` (clients, batch) of the given clients, block by block."""
+    """Generate a batch of synthetic examples for each given client, in blocks that limit memory use.
+
+    `positions` has the shape (clients, batch), and holds indices into each client's own examples.
+    """
     x = np.empty((*positions.shape, config.dimension), np.float32)
     y = np.empty(positions.shape, np.int64)
     key = derive_key(seed, purpose)

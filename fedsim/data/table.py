@@ -133,8 +133,8 @@ class Table(DatasetConfig):
             yield "clients", "set the number of clients, or name the column of client ids in `client`"
         if self.client is not None and not isinstance(self.partition, Iid):
             yield "partition", f"the column {self.client} already assigns the rows; remove `partition` or `client`"
-        for index, name in enumerate(self._named_features):
-            if name in self._named_features[:index]:
+        for index, name in enumerate(self._listed_feature_names):
+            if name in self._listed_feature_names[:index]:
                 yield f"features.{index}", f"the column {name} is listed twice; remove the duplicate"
             elif name in (self.label, self.client):
                 yield (
@@ -257,7 +257,7 @@ class Table(DatasetConfig):
         return normalize_data(encoded, self.normalise)
 
     @property
-    def _named_features(self) -> tuple[str, ...]:
+    def _listed_feature_names(self) -> tuple[str, ...]:
         return () if self.features is None or self.features == "all" else tuple(self.features)
 
     def _parse_table(self, folder: str) -> ParsedTable:
@@ -269,7 +269,7 @@ class Table(DatasetConfig):
                 kind = "is a folder" if path.is_dir() else "does not exist"
                 raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON Lines or Parquet file")
         dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
-        features = self._named_features or self.features
+        features = self._listed_feature_names or self.features
         options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
         hashes = [hash_input(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
         identity = repr((paths, hashes, dialect, self.decimal, options, is_stored_input()))
@@ -277,7 +277,7 @@ class Table(DatasetConfig):
         if table is None:
             _last_parsed.clear()
             texts = list(self.text_columns.values())
-            names = (self.label or texts[0], self.client, (*self._named_features, *texts))
+            names = (self.label or texts[0], self.client, (*self._listed_feature_names, *texts))
             try:
                 files = [open_table(path, *names, dialect, self.decimal) for path in paths.values()]
                 table = _last_parsed[identity] = TableParser(files, *options).parse()
@@ -315,7 +315,7 @@ class Table(DatasetConfig):
         return hold_out_per_client(pooled, self.test_per_client, seed)
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
-        columns = ColumnNames(self.label, self._named_features or None, self.client)
+        columns = ColumnNames(self.label, self._listed_feature_names or None, self.client)
         arrays, is_regression = read_as_release_0_2(resolve_path(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":
@@ -327,7 +327,7 @@ class Table(DatasetConfig):
 
 
 class _CallableColumnNames(tuple[str, ...]):
-    """The value of `Table.columns`. In release 0.2, `columns(folder)` was a method, so the value can be called."""
+    """A tuple of column names that can also be called, because `Table.columns` was a method in release 0.2."""
 
     table: Table
 

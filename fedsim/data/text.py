@@ -68,8 +68,8 @@ class Text(DatasetConfig):
         parts, size = (self._read_token_ids if self.is_token_id_file else self._read_character_tokens)(path)
         if self.clients not in (None, len(parts)):
             raise ScenarioError(
-                f"data.clients: {self.clients} given, but {path} has {len(parts)} parts with {self.client!r} between "
-                "them; remove `clients`"
+                f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
+                f"{len(parts)} parts; remove `clients`"
             )
         return WindowSplitter(self.window, self.stride or self.window, self.test_fraction).build_client_data(
             parts, size, str(path)
@@ -84,7 +84,10 @@ class Text(DatasetConfig):
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path)
         if self.client is not None and self.client not in text and not is_stored_input():
-            raise ScenarioError(f"data.client: {self.client!r} does not occur in {path}; line ends are read as '\\n'")
+            raise ScenarioError(
+                f"data.client: the separator {self.client!r} does not occur in {path}; write any line break in it "
+                "as '\\n'"
+            )
         # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
         texts = [part for part in texts if part]

@@ -65,7 +65,10 @@ class Model(ABC):
 
     @property
     def uses_module_initialization(self) -> bool:
-        """Whether the weights that the module creates for itself are used. If so, it is built with a fixed seed."""
+        """Whether training starts from the module's own initial weights, instead of weights that fedsim draws.
+
+        If so, the module is built with a fixed seed.
+        """
         return self.is_custom_module
 
     @property
@@ -79,7 +82,10 @@ class Model(ABC):
         return None
 
     def resolve_files(self, folder: str) -> Model:
-        """Return a copy of the config with its files read from `folder`, so that workers need not read them."""
+        """Return a copy of the config that holds the content of its files, so that workers need not read them.
+
+        Relative paths start at `folder`.
+        """
         return self
 
     def find_head_modules(self, module: nn.Module) -> tuple[str, ...]:
@@ -147,7 +153,7 @@ class NeuralNetwork(Model):
 
     @property
     def uses_module_initialization(self) -> bool:
-        """Whether the weights that the module creates for itself are used, instead of being drawn by fedsim."""
+        """Whether training starts from the module's own initial weights, instead of weights that fedsim draws."""
         return self.is_custom_module or self.init == "module" or self.initial_weights_source is not None
 
     @property

@@ -62,8 +62,8 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         if is_instance:
             if groups := find_shared_memory(plugin_ref.target):
                 raise PluginError(
-                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
-                    "module would not; pass the class or a function that builds the module, instead of an instance"
+                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, but would not "
+                    "in a copy of the module; pass the class or a function that builds the module, not an instance"
                 )
             copy: nn.Module = deepcopy(plugin_ref.target)
             return copy

@@ -45,10 +45,10 @@ class Point(Model):
         if lengths[0] == 0 or len(lengths) > 1:
             yield "init", f"every starting point needs the same number of coordinates, at least one; got {lengths}"
         if not all(isfinite(number) for start in self.initial_points for number in start):
-            yield "init", "must be finite numbers"
+            yield "init", "all coordinates must be finite numbers"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Build a module with one vector parameter, which returns its squared distance to each center in a batch."""
+        """Build a module whose only parameter is a vector. It outputs that vector's squared distance to each input."""
         import torch
         from torch import nn
 
@@ -72,7 +72,9 @@ class Point(Model):
     def create_initial_parameters(
         self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
     ) -> Parameters:
-        """Return the initial vector from `init`. If each gossip client has its own, `numbers[0]` selects the client.
+        """Return the initial parameter vector, as given in `model.init`.
+
+        In gossip training, each client may have its own vector. `numbers[0]` is then the client's index.
 
         Raises
         ------
@@ -83,11 +85,11 @@ class Point(Model):
             return starts[0]
         if not numbers:
             raise ScenarioError(
-                "model.init: one starting point per node is only for gossip; give a single list of numbers"
+                "model.init: lists several starting points, which only gossip allows; give a single list of numbers"
             )
         if numbers[0] >= len(starts):
             raise ScenarioError(
-                f"model.init: node {numbers[0]} has no starting point, only {len(starts)} are listed; list one for "
-                "each node"
+                f"model.init: node {numbers[0]} has no starting point, because only {len(starts)} are listed; "
+                "list one for each node"
             )
         return starts[numbers[0]]

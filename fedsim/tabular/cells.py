@@ -240,7 +240,10 @@ def _collect_columns(path: Path, header: TableHeader, candidate: ParseCandidate,
 
 
 def _is_totals_row(last: list[str], above: list[list[str]]) -> bool:
-    """Return whether a table's last row holds totals: a word such as "Total", new in its column, then numbers."""
+    """Return whether a table's last row holds totals: a word such as "Total", followed only by numbers.
+
+    The word must not occur higher up in the same column.
+    """
     filled = [index for index, cell in enumerate(last) if cell.strip()]
     if not filled or not _TOTAL.fullmatch(last[filled[0]]):
         return False

@@ -134,13 +134,14 @@ def _decode_cp1252(content: bytes, path: Path, line: int) -> str:
         text = content.decode("cp1252")
     except UnicodeDecodeError:
         text = None
-    if text is None or _is_other_script(content[:_SAMPLE_BYTES]):
+    if text is None or _looks_like_other_encoding(content[:_SAMPLE_BYTES]):
         raise ReadError(path, "is not text in UTF-8, UTF-16 or cp1252; save the file as UTF-8", line, "encoding")
     return text
 
 
-def _is_other_script(sample: bytes) -> bool:
+def _looks_like_other_encoding(sample: bytes) -> bool:
     # charset-normalizer gets only the doubtful words. In a table of numbers, it would not notice them.
+    """Return whether text seems to use an encoding other than cp1252, such as one for Cyrillic or Japanese."""
     words = dict.fromkeys(_OTHER_SCRIPT.findall(sample))
     if not words:
         return False

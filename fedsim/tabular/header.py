@@ -111,7 +111,7 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
 
 
 def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
-    """Build the header of a table file that has none, from the user's column names. Title rows are skipped."""
+    """Build a header from the user's column names, for a table file without a header row. Skip any title rows."""
     rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None

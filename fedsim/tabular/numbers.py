@@ -97,7 +97,7 @@ class NumberParser:
     def parse(self, column: int) -> NumericColumn:
         """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
         cells = self._cells.get_column(column)
-        readings = _parse_candidate_readings(cells)
+        readings = _parse_with_best_decimal_marks(cells)
         if len(readings) == 1:
             return readings[0]
         point, comma = readings
@@ -124,7 +124,7 @@ class NumberParser:
         return next(iter(self._marks)) if len(self._marks) == 1 else None
 
 
-def _parse_candidate_readings(cells: Sequence[str]) -> list[NumericColumn]:
+def _parse_with_best_decimal_marks(cells: Sequence[str]) -> list[NumericColumn]:
     """Parse a column with the decimal mark that makes most cells numbers. If both marks fit equally, return both."""
     joined = "".join(cells)
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
@@ -151,7 +151,7 @@ def _parse_plain_numbers(cells: Sequence[str], mark: DecimalMark, joined: str) -
     plain = ["nan" if cell in ("", "?", "NA") else cell.replace(character, ".") for cell in cells]
     values = np.array(plain, np.float64)
     if character in joined and all(_AMBIGUOUS.fullmatch(cell) for cell in cells if character in cell):
-        raise ValueError("the mark may be a thousands separator")
+        raise ValueError(f"{character!r} may be either a decimal mark or a thousands separator in this column")
     return NumericColumn(values, np.zeros(len(cells), bool), mark)
 
 
@@ -164,7 +164,7 @@ def _parse_numbers(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
 
 def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
     """Return the decimal mark (point or comma) that a column of numbers clearly uses, or None if it is ambiguous."""
-    readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
+    readings = _parse_with_best_decimal_marks([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
     is_clear = len(readings) == 1 and len(only.values) and not only.is_text.any()
     return only.decimal_mark if is_clear and not _parse_numbers(cells[:1000], only.decimal_mark).is_text.any() else None

@@ -51,7 +51,7 @@ def iterate_text_records(text: str, delimiter: str, path: Path) -> Iterator[Reco
 
 
 def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
-    """Yield a line, and further lines for as long as the CSV parser asks for them, which it does inside quotes."""
+    """Yield the lines of one CSV row. A row continues on the next line if a quoted cell contains a line break."""
     yield first
     for _, line in lines:
         yield line
@@ -59,7 +59,10 @@ def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path
 
 
 def iterate_json_records(text: str, path: Path) -> Iterator[Record]:
-    """Yield (line number, cells) for each row of JSON Lines. For objects, a first row with all their keys is added."""
+    """Yield (line number, cells) for each row of a JSON Lines file.
+
+    If the rows are JSON objects, a header row with all their keys is yielded first.
+    """
     names = dict.fromkeys(name for _, row in _iterate_json_rows(text, path) if isinstance(row, dict) for name in row)
     if names:
         yield 1, list(names)
@@ -81,7 +84,10 @@ def _iterate_json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, A
 
 
 def read_worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str, list[Record]]:
-    """Return the rows of each visible sheet of an Excel workbook, or of the sheet `only`. Formulas give values."""
+    """Return the rows of each visible sheet of an Excel workbook, by sheet name.
+
+    If `only` names a sheet, only that sheet is read. A cell with a formula gives its computed value.
+    """
     import openpyxl
 
     try:

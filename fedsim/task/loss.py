@@ -84,8 +84,9 @@ class Loss(ABC):
         return torch.ones(len(y), device=y.device)
 
     def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Adjust the example weights `scale` (batches, batch size) for masked tokens. By default they are unchanged.
+        """Return the examples' loss weights, adjusted for masked tokens. By default, they are unchanged.
 
+        `scale` holds the weights, with the shape (batches, batch size).
         With the adjusted weights, the weighted sum of a batch's losses equals its mean loss.
         """
         return scale

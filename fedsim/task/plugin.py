@@ -57,7 +57,8 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"has answers = {output_kind!r}; it must be one of {', '.join(get_args(OutputKind))}",
+            f"has answers = {output_kind!r}; this attribute (or `model_output_kind`) names the kind of model output, "
+            f"and must be one of {', '.join(get_args(OutputKind))}",
         )
 
     def compute_per_example(self: Any, output: Tensor, y: Tensor) -> Tensor:
@@ -114,7 +115,7 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has better = {better!r}; it must be 'higher' or 'lower'"
+            extension_point, plugin_ref, f"has the attribute better = {better!r}; it must be 'higher' or 'lower'"
         )
     unit, given_name = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
     name = _to_snake_case(given_name if isinstance(given_name, str) and given_name else plugin_ref.name or "metric")
@@ -128,7 +129,8 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME_ADVICE}",
+            f"is called {name!r} with the unit {unit!r}, but a name must end in _s if and only if its unit is "
+            f"seconds; {RENAME_ADVICE}",
         )
     meaning = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(plugin_ref.text)).split("\n", 1)[0]
     methods: dict[str, Any] = {
@@ -171,7 +173,10 @@ def move_to_device(part: Part, device: str) -> Part:
 
 
 def _copy_to_device(user_object: Any, device: str) -> Any:
-    """Return a copy of a user's object with its tensors and modules on `device`. Without any, return the object."""
+    """Return a copy of a user's object with its tensors and modules on `device`.
+
+    An object that has no tensors or modules is returned unchanged.
+    """
     import torch
 
     def list_tensor_attributes(owner: Any) -> list[str]:

@@ -45,7 +45,7 @@ def test_clients_and_partition_are_accepted_when_they_agree() -> None:
         ({"centers": ((),)}, "centers", "at least one center"),
         ({"centers": ((0.0,), (1.0, 2.0))}, "centers", "center 1 has 2 numbers, but center 0 has 1"),
         ({"centers": ((0.0,), (float("nan"),))}, "centers", "center 1 is not finite"),
-        ({"centers": ((0.0,),), "curvature": (1.0, 2.0)}, "curvature", "each of the 1 centers, got 2"),
+        ({"centers": ((0.0,),), "curvature": (1.0, 2.0)}, "curvature", "(1), got 2"),
         ({"centers": ((0.0,),), "clients": 3}, "clients", "must equal the number of centers"),
     ],
 )

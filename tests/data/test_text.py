@@ -52,7 +52,7 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "options", "expected"),
     [
-        ("abc" * 5, {"clients": 5}, "data.window: client 0 has 3 tokens"),
+        ("abc" * 5, {"clients": 5}, "data.window: client 0 has only 3 "),
         ("abc" * 20, {"clients": 4, "test_fraction": 0.05}, "data.test_fraction: .* 8 tokens"),
         ("", {"clients": 1}, "is empty"),
         (b"\xff\xfe\x00", {"clients": 1}, "is not a text file"),
@@ -60,7 +60,7 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
         (
             "abcdefghijk|" * 3,
             {"client": "\r\n"},
-            r"data.client: '\\r\\n' does not occur in",
+            r"data.client: .*'\\r\\n' does not occur in",
         ),
         (np.zeros(9), {"clients": 1, "path": "ids.npy"}, "whole numbers of shape \\(n,\\), got float64"),
         (np.array([3, -1]), {"clients": 1, "path": "ids.npy"}, "data.path: .* is -1"),

@@ -56,16 +56,21 @@ class Shakespeare(DownloadedDataset):
         return {"dataset": self._find_play_files()}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the plays and make each role a client. Roles are numbered play by play, in order of first speech."""
+        """Read the plays and make each speaking role a client.
+
+        Clients are numbered play by play, in the order in which the roles first speak.
+        """
         plays = (collect_speeches(_read_text(path)).values() for path in self._find_play_files().values())
         texts = [text for play in plays for text in play if len(text) >= self.min_characters]
         if not texts:
-            raise ScenarioError(f"data.min_characters: no role has at least {self.min_characters} characters")
+            raise ScenarioError(
+                f"data.min_characters: no role has at least {self.min_characters} characters; lower this value"
+            )
         parts, vocabulary_size = encode_characters(texts)
         if self.clients is not None:
             if self.clients > len(parts):
                 available = f"{len(parts)} roles have at least {self.min_characters} characters"
-                raise ScenarioError(f"data.clients: {self.clients} given, but only {available}")
+                raise ScenarioError(f"data.clients: {self.clients} clients were requested, but only {available}")
             # Sorting keeps the roles in their order.
             chosen = np.sort(create_generator(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]

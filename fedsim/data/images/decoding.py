@@ -89,7 +89,7 @@ class ImageReader:
 
 def _convert_to_rgb(image: Image.Image) -> Image.Image:
     if image.mode in ("I", "F"):
-        raise ValueError("it has 32-bit pixels, which have no fixed range of values")
+        raise ValueError("the image has 32-bit pixels, which have no fixed range of values")
     if image.mode.startswith("I;16"):  # Pillow would clip these values at 255.
         image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     if image.mode == "P" and "transparency" in image.info:  # Pillow warns about the direct conversion.

@@ -50,7 +50,10 @@ class Femnist(DatasetConfig):
         directory = resolve_path(self.path, folder)
         if not directory.is_dir():
             kind = "is a file, not a folder" if directory.exists() else "does not exist"
-            yield "path", f"{directory} {kind}; expected a folder with LEAF's .json files, or with train and test"
+            yield (
+                "path",
+                f"{directory} {kind}; expected a folder with LEAF's .json files, or with the subfolders train and test",
+            )
         elif not list_json_files(self._find_train_folder(folder)):
             yield "path", f"{self._find_train_folder(folder)} holds no .json file; LEAF's preprocess.sh writes them"
         else:
@@ -64,7 +67,7 @@ class Femnist(DatasetConfig):
         return {"path": {path.relative_to(directory).as_posix(): path for path in dict.fromkeys(files)}}
 
     def read_arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
-        """Read the examples of the selected training writers, and those in the subfolder `test` if it exists."""
+        """Read the selected writers' training examples, and the test examples if the subfolder `test` exists."""
         files = list_json_files(resolve_path(self.path, folder) / "test")
         users = read_users(list_json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
         return users, read_users(files, _SIDE * _SIDE, _CLASSES) if files else None

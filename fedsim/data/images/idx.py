@@ -158,7 +158,8 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
     actual_magic, *shape = np.frombuffer(content, ">u4", count=1 + rank).tolist()
     if actual_magic != magic:
         raise ScenarioError(
-            f"data.path: {path} begins with {actual_magic:#010x}, but this kind of IDX file begins with {magic:#010x}"
+            f"data.path: {path} is not the expected IDX file: it begins with {actual_magic:#010x}, but should begin "
+            f"with {magic:#010x}"
         )
     size = int(np.prod(shape, dtype=object))  # The sizes in a damaged header could overflow 64 bits.
     actual_size = len(content) - 4 * (1 + rank)

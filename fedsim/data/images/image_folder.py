@@ -132,14 +132,23 @@ class ImageFolder(DatasetConfig):
     def _find_layout_problems(self, directory: Path, first_path: list[str]) -> Iterator[tuple[str, str]]:
         if len(first_path) == 2:
             if isinstance(self.partition, Natural):
-                yield "partition", f"natural needs the folder layout client/class/file, but {directory} has class/file"
+                yield (
+                    "partition",
+                    f"the natural partition needs the folder layout client/class/file, but {directory} has class/file",
+                )
             elif self.clients is None:
                 yield "clients", f"is required, because {directory} has no folder per client; set the number of clients"
             return
         subfolders = {entry.name.lower(): entry.name for entry in directory.iterdir() if entry.is_dir()}
         if "train" in subfolders and (tests := sorted(_SPLITS & subfolders.keys())):
             train, test = (f"{self.path}/{subfolders[name]}" for name in ("train", tests[0]))
-            yield "path", f"{directory} holds splits, not clients; write `path: {train}` and `test_path: {test}`"
+            yield (
+                "path",
+                (
+                    f"{directory} holds a training folder and a test folder, not one folder per client; "
+                    f"write `path: {train}` and `test_path: {test}`"
+                ),
+            )
         elif not isinstance(self.partition, Iid | Natural):
             yield "partition", f"{directory} has one folder per client, so it is already partitioned; remove this key"
 

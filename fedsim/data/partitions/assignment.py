@@ -51,7 +51,10 @@ def shuffle_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
 
 
 def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.NDArray[np.float64]]) -> Ints:
-    """Return the client of each example. Each label is divided among the clients in the ratio `draw_shares(label)`."""
+    """Divide the examples of each label among the clients, and return the client index of each example.
+
+    `draw_shares(label)` gives the proportions in which the clients receive the examples of that label.
+    """
     order = sort_by_label(labels, seed)
     owners = np.empty(len(labels), np.int64)
     start = 0

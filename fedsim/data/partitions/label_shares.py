@@ -55,8 +55,9 @@ class LabelShares(PoolPartition):
 
 
 def divide_by_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
-    """Return each example's client, dividing each label in proportion to its column of `shares` (clients, classes).
+    """Divide each label's examples among the clients in given proportions, and return each example's client.
 
+    `shares` has the shape (clients, classes), and its column c holds the proportions for label c.
     `order` lists the examples sorted by label. A label whose shares have all underflowed to zero is divided evenly.
     """
     totals = shares.sum(axis=0)

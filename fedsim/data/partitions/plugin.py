@@ -81,9 +81,14 @@ def _check_assignment(assignment: Any, examples: int, clients: int, plugin_ref: 
         )
     counts = np.bincount(owners[(owners >= 0) & (owners < clients)], minlength=clients)
     if counts.sum() < examples:
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client indices must be from 0 to {clients - 1}")
+        raise PluginError(
+            f"{plugin_ref.text}: {plugin_ref.location}: must return client indices from 0 to {clients - 1}"
+        )
     if not counts.all():
-        raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: client {int(np.argmin(counts))} gets no example")
+        raise PluginError(
+            f"{plugin_ref.text}: {plugin_ref.location}: client {int(np.argmin(counts))} gets no example; "
+            "the partition must give every client at least one"
+        )
     return owners.astype(np.int64)
 
 

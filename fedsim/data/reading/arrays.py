@@ -98,7 +98,8 @@ def partition_arrays(
     else:
         if clients is None or not isinstance(partition, PoolPartition):
             raise ScenarioError(
-                f"data.clients: is needed by the {partition.kind} partition; set it, or give each row a client id"
+                f"data.clients: is required by the {partition.kind} partition; set the number of clients, or give each "
+                "row a client id"
             )
         if test is None:
             # Regression targets are not stratified.
@@ -169,11 +170,11 @@ ImageLayout = Literal["channels_first", "channels_last"]
 
 
 def convert_to_channels_first(arrays: Mapping[str, Array], layout: ImageLayout | None) -> dict[str, Array]:
-    """Move the channel axis of the images in `x` and `x_test` to the front if `layout` is `detect_channels_last`.
+    """Move the channel axis of the images in `x` and `x_test` to the front if `layout` is "channels_last".
 
     Raises
     ------
-    ScenarioError : there is a layout, but the arrays are not images with three or four axes.
+    ScenarioError : `layout` is set, but the arrays are not images with three or four axes.
     """
     converted = dict(arrays)
     for name in ("x", "x_test"):
@@ -188,7 +189,7 @@ def convert_to_channels_first(arrays: Mapping[str, Array], layout: ImageLayout |
 def check_image_layout(array: Array | ArrayHeader, name: str) -> Iterator[str]:
     """Yield an error message if `data.layout` is set for an array that does not hold images."""
     if array.ndim not in (3, 4):
-        yield f"is for images, which have three or four axes, but {name} has the shape {array.shape}; remove it"
+        yield f"applies only to image arrays (3 or 4 axes), but {name} has the shape {array.shape}; remove this key"
 
 
 def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
@@ -196,7 +197,7 @@ def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Ite
     if x.dtype.hasobject:
         yield _describe_python_objects(name, "float")
     elif x.dtype.kind not in "fiub" or x.ndim == 0 or 0 in x.shape:
-        yield f"{name} should be numbers, shape (n, ...), got {_describe_array(x)}"
+        yield f"{name} must be a numeric array of shape (n, ...), got {_describe_array(x)}"
 
 
 def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:

@@ -298,7 +298,9 @@ def _add_target_column(x: Any, y: Any) -> Any:
     """Return a copy of a DataFrame with the targets added as a column."""
     targets = _convert_to_array("y", y)
     if targets.shape != (len(x),):
-        raise InvalidPluginError(f"a frame of {len(x)} rows needs one target per row, but y has shape {targets.shape}")
+        raise InvalidPluginError(
+            f"the DataFrame has {len(x)} rows and needs one target per row, but y has shape {targets.shape}"
+        )
     return x.assign(**{TARGET_COLUMN: targets})
 
 
@@ -350,7 +352,9 @@ def select_feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> l
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
-        raise InvalidPluginError(f"there is no numeric column besides {columns.label}; it has {format_names(read)}")
+        raise InvalidPluginError(
+            f"the dataset has no numeric column besides {columns.label}; its columns are {format_names(read)}"
+        )
     for name in names:
         if read[name].dtype.kind not in "fiub":
             raise InvalidPluginError(
@@ -437,7 +441,10 @@ def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
     if not texts:
         return examples
     if len(texts) < len(parts):
-        raise InvalidPluginError(f"{texts[0]} holds text, but {next(n for n in parts if n not in texts)} holds numbers")
+        raise InvalidPluginError(
+            f"{texts[0]} holds text, but {next(n for n in parts if n not in texts)} holds numbers; "
+            "use the same kind of labels in both"
+        )
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
     return replace(examples, arrays={**examples.arrays, **coded}, class_names=values)

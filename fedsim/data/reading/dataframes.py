@@ -160,12 +160,17 @@ def _reject_missing_values(column: pd.Series[Any], source: str, describe_row: Ca
 def _reject_numbers_written_as_text(
     column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str, *more: Any
 ) -> None:
-    """Raise ScenarioError if a column mostly holds numbers as text, such as "1,501", or matches the patterns `more`."""
+    """Raise ScenarioError if most cells of a column are numbers that are stored as text, such as "1,501".
+
+    `more` holds further regular expressions whose matches count as such numbers.
+    """
     texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
     rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
     if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_stored_input():
         text = f"holds numbers that are written as text, first {column.iloc[rows[0]]!r} in {describe_row(rows[0])}"
-        advice = "write them plainly, as 1501.5" + ("" if key == "label" else ", or list `features` without it")
+        advice = "write them as plain numbers, such as 1501.5" + (
+            "" if key == "label" else ", or list `features` without it"
+        )
         raise ScenarioError(f"data.{key}: the column {column.name!r} of {source} {text}; {advice}")
 
 

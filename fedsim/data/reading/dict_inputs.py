@@ -86,7 +86,10 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
     for field in fields:
         exact = dtype == np.int64 or field.dtype != "int64"
         if not exact and max(np.abs(part).max() for part in arrays[field.name]) > MAX_EXACT_FLOAT32_INTEGER:
-            raise InvalidPluginError(f"{field.name} has integers too large for float32, so all inputs must be integers")
+            raise InvalidPluginError(
+                f"{field.name} has integers that are too large for float32, in which all inputs are stored if any is "
+                "a float; use smaller values, or only integer inputs"
+            )
     x = [
         np.concatenate(
             [per_part[k].reshape(len(y), -1) for per_part in arrays.values()], axis=1, dtype=dtype, casting="unsafe"
@@ -129,7 +132,10 @@ def _convert_nested_inputs(data: Any, columns: ColumnNames, convert: Convert) ->
 
 
 def _may_contain_examples(value: Any) -> bool:
-    """Return whether a value may hold examples. A list of numbers is an array, and too long to walk through."""
+    """Return whether a value is a container that should be searched for examples.
+
+    A list of numbers is not searched, because it is an array and may be very long.
+    """
     if isinstance(value, list):
         return bool(value) and _may_contain_examples(value[0])
     return isinstance(value, tuple | Mapping) or is_huggingface_dataset(value)
@@ -139,7 +145,7 @@ def _list_columns(value: Any) -> list[str]:
     return list(value.column_names if is_huggingface_dataset(value) else value if isinstance(value, Mapping) else ())
 
 
-def _find_label(value: Any, columns: ColumnNames) -> str | None:
+def _find_label_column(value: Any, columns: ColumnNames) -> str | None:
     names = [columns.label] if columns.label else ["labels", "label", "y"]
     return next((name for name in names if name in _list_columns(value)), None)
 
@@ -147,21 +153,26 @@ def _find_label(value: Any, columns: ColumnNames) -> str | None:
 def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
     """Return whether a value is a Hugging Face dataset or a mapping with a tokenizer's output and a label column."""
     inputs = columns.features or _list_columns(value)
-    return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(_find_label(value, columns))
+    return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(
+        _find_label_column(value, columns)
+    )
 
 
 def _convert_tokenized_dataset(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
     available = _list_columns(table)
     names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in available]
     client = columns.client or (None if is_huggingface_dataset(table) else CLIENT_ID_ARRAY)
-    wanted = [*names, _find_label(table, columns), *([client] if client in available else [])]
+    wanted = [*names, _find_label_column(table, columns), *([client] if client in available else [])]
     read = table.select_columns(wanted).with_format(None)[:] if is_huggingface_dataset(table) else table
     x, y = convert({name: read[name] for name in names}, read[wanted[len(names)]])
     return {"x": x, "y": y} | ({CLIENT_ID_ARRAY: read[client]} if client in available else {})
 
 
 def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
-    """Return a value as one array, or as a list of arrays if its rows differ in length. `text` allows strings."""
+    """Convert user data to one array, or to a list of arrays if its rows differ in length.
+
+    Strings are accepted only if `text` is true.
+    """
     try:
         array = as_array(value) if is_array(value) else None
         if array is None or array.dtype.hasobject:
@@ -178,7 +189,7 @@ def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Arr
 
 
 def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
-    """Return the sequence lengths in some arrays or lists of rows. An array contributes only one length."""
+    """Return the sequence lengths in the given data: one for each array, and one for each row of a list."""
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 
@@ -187,7 +198,10 @@ def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -
     if not all(len(part) for part in parts):
         raise InvalidPluginError(f"{name} has no rows")
     if len({(part[0].ndim, part[0].shape[1:]) for part in parts}) > 1:
-        raise InvalidPluginError(f"the examples of {name} have different shapes in different parts of the data")
+        raise InvalidPluginError(
+            f"the shape of {name} differs between parts of the data (training set, test set or clients); "
+            "only the sequence length may differ"
+        )
     lengths = set(_find_lengths(parts))
     if len(lengths) <= 1 and not any(isinstance(part, list) for part in parts):
         return [np.asarray(part) for part in parts]
@@ -209,7 +223,7 @@ def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]
 
 
 def _ends_in_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
-    """Return whether some rows end in padding, and no unmasked target lies in the padding."""
+    """Return whether some sequences end in padding that can be trimmed without losing an unmasked target."""
     if not masks or masks[0].ndim != 2:
         return False
     for mask, y in zip(masks, targets, strict=True):

@@ -43,7 +43,11 @@ def looks_like_pixels(path: Path, name: str) -> bool:
 
 
 def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
-    """Read an array from an .npz file in chunks. Yield (start index, values, function from index to row number)."""
+    """Read an array from an .npz file in chunks.
+
+    For each chunk, yield the flat index of its first value, its values, and a function that converts a flat index to a
+    row number.
+    """
     with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as member:
         shape, is_fortran_order, dtype = read_npy_header(member)
         rows, width = shape[0], max(1, int(np.prod(shape[1:], dtype=np.int64)))

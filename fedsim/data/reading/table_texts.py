@@ -27,7 +27,10 @@ class TextTable(EncodedTable):
     max_length: int | None = None
 
     def replace_texts_with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
-        """Return the table with the token ids `x` of all rows as features, and with the targets `y` if given."""
+        """Return a tokenized copy of the table, whose features are the token ids `x`.
+
+        If `y` is given, it replaces the targets. Both arrays cover the training rows and the test rows.
+        """
         assert self.test is not None, "a table always has a test set"
         rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)
         train = Examples(x[rows], self.y if y is None else y[rows])

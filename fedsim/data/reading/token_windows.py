@@ -75,8 +75,8 @@ class WindowSplitter:
         train_windows, test_windows = self._cut_windows(part[:train]), self._cut_windows(part[train:])
         if not len(train_windows):
             raise ScenarioError(
-                f"data.window: client {number} has {len(part)} tokens of {source}, {train} of them to train on, but a "
-                f"window of {self.window} needs {self.window + 1}; shorten the window"
+                f"data.window: client {number} has only {train} training tokens ({len(part)} in total) in {source}, "
+                f"but a window of {self.window} needs {self.window + 1}; shorten the window"
             )
         return train_windows, test_windows
 

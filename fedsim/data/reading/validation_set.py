@@ -39,7 +39,7 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
     if not sizes.any():
         raise ScenarioError(
             f"validation: {fraction:g} of each client's examples (at most {loaded.num_examples.max()}) rounds down to "
-            f"an empty validation set; give a larger share{' or `data.stride`' if overlap else ''}"
+            f"an empty validation set; give a larger fraction{' or a larger `data.stride`' if overlap else ''}"
         )
     if overlap:
         from_end = loaded.offsets[owners + 1] - np.arange(len(owners))  # It is 1 for each client's last window.

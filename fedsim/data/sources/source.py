@@ -184,7 +184,8 @@ class Source:
     def _fetch_package(self, folder: Path, into: Path) -> None:
         if not self.command:
             raise ScenarioError(
-                f"no package has this dataset; use --source publisher, or --from {self.downloads[0].name}"
+                "this dataset is not available from a package manager; use --source publisher, or "
+                f"--from {self.downloads[0].name}"
             )
         folder.mkdir(exist_ok=True)
         for earlier in folder.iterdir():

@@ -62,7 +62,10 @@ class AdapterLayout:
 
     @cached_property
     def layer_names(self) -> tuple[str, ...]:
-        """The names of the layers whose two LoRA factors are both known to the server, and not kept by the clients."""
+        """The names of the layers for which the server has both LoRA factors, A and B.
+
+        A layer is left out if the clients keep one of its factors to themselves.
+        """
         known = dict.fromkeys((*self.layout.names, *self.frozen_factors))
         with_b = (name.removesuffix(get_factor_suffix("B")) for name in known if name.endswith(get_factor_suffix("B")))
         return tuple(layer for layer in with_b if layer + get_factor_suffix("A") in known)

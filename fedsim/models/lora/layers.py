@@ -138,11 +138,11 @@ def _add_residual(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) 
 
 
 def _do_nothing_hook(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-    return None
+    """Do nothing. Any hook makes `nn.TransformerEncoderLayer` avoid its fast path, which would skip the adapters."""
 
 
 def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]) -> list[str]:
-    """Return the names of the layers that get a LoRA adapter, after checking that each matches only linear layers."""
+    """Return the names of the layers that get a LoRA adapter. Reject targets that are not linear layers."""
     layers = {name: layer for name, layer in module.named_modules() if name and id(layer) not in inside_head}
     # MultiheadAttention reads the weight of its `out_proj` without calling it, so an adapter would have no effect.
     bypassed = {id(layer.out_proj) for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
@@ -164,7 +164,9 @@ def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]
         if fully_trained := [
             target for target in missing if any(_matches_target(name, target) for name, _ in module.named_modules())
         ]:
-            raise ScenarioError(f"model.lora.targets: {fully_trained[0]!r} is already trained in full; remove it")
+            raise ScenarioError(
+                f"model.lora.targets: {fully_trained[0]!r} is already trained in full; remove it from `targets`"
+            )
         raise ScenarioError(f"model.lora.targets: no layer matches {', '.join(map(repr, missing))}; {advice}")
     for name, layer in layers.items():
         if name not in linear and any(_matches_target(name, target) for target in targets):

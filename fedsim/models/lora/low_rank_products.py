@@ -35,7 +35,10 @@ def sum_products(left: Vector, right: Vector) -> Vector:
 
 
 def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
-    """Return the squared Frobenius norm of the sum of all `left[i] @ right[i]`. A low-rank sum is never formed."""
+    """Return the squared Frobenius norm of the sum of all matrix products `left[i] @ right[i]`.
+
+    If the total rank is low, the norm is computed from the factors, without forming the sum.
+    """
     wide, tall = _concatenate_factors(left, right)
     (m, rank), n = wide.shape, tall.shape[1]
     if rank * (m + n) < m * n:

@@ -142,7 +142,10 @@ class ModuleBuffers:
         return torch.cat(parts) if parts else torch.zeros(0)
 
     def decode(self, index: int, rows: Tensor) -> Tensor:
-        """Convert flat float32 rows, one per client, to values of buffer number `index` in its own shape and dtype."""
+        """Convert the clients' flat float32 values of one buffer back to the buffer's own shape and dtype.
+
+        `index` is the buffer's number, and `rows` has one row per client.
+        """
         initial = self._stored[index][3]
         return _decode_buffer(rows.reshape(-1, *initial.shape), initial)
 

@@ -73,12 +73,12 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         and key != RESIDUAL_BUFFER_NAME  # FedEx-LoRA's residual is large, and training never changes it.
     ]
     return checkpoint(
-        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_earlier_buffers(buffers))
+        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_saved_buffers(buffers))
     )
 
 
 @contextmanager
-def _using_earlier_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
+def _using_saved_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
     """Use saved copies of the buffers while activations are recomputed, so that BatchNorm updates only once."""
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:

@@ -22,11 +22,13 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> None:
-    """Add forward hooks that unpack packed dict inputs into a module's arguments, and extract its output's logits.
+    """Add hooks that let a module take a dict of inputs, and that extract the logits from its output.
+
+    `fields` describes how the dict is packed into one tensor. It is None if the input is a plain tensor.
 
     Raises
     ------
-    ScenarioError : there are fields, and the module is TorchScript or needs an argument that is not among them.
+    ScenarioError : the inputs are a dict, and the module is TorchScript or needs an argument that the dict lacks.
     """
     if isinstance(module, torch.jit.ScriptModule):  # It cannot have hooks.
         if fields is not None:
@@ -70,7 +72,10 @@ def has_dynamic_padding(module: nn.Module) -> bool:
 
 @dataclass(frozen=True)
 class _UnpackInputsHook:
-    """A forward pre-hook that unpacks dict inputs. It passes `keywords` by name, or the whole dict if that is None."""
+    """A forward pre-hook that converts a packed input tensor back to a dict of named inputs.
+
+    The inputs listed in `keywords` become keyword arguments. If `keywords` is None, the module gets the whole dict.
+    """
 
     fields: InputFields
     keywords: tuple[str, ...] | None
@@ -100,7 +105,7 @@ def _choose_keyword_inputs(module: nn.Module, fields: InputFields) -> tuple[str,
     if len(lacking) <= 1 and not any(parameter.name in fields.columns for parameter in named):
         return None
     raise ScenarioError(
-        f"model: forward needs the argument {lacking[0]}, but the inputs are {', '.join(fields.columns)}; "
+        f"model: forward() needs the argument {lacking[0]}, but the inputs are {', '.join(fields.columns)}; "
         "name its parameters after the inputs, or let it take one dict"
     )
 

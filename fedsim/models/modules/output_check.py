@@ -45,7 +45,10 @@ def check_output(output: Any, model_name: str) -> Tensor:
 
 
 def hash_attributes(module: nn.Module) -> dict[str, bytes]:
-    """Return hashes, by name, of a module's plain attributes and of the global variables of its source files."""
+    """Hash a module's Python attributes and the global variables of its source files, to detect hidden state.
+
+    The result maps each name to its hash. Parameters and buffers are left out.
+    """
     known = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
     hashes: dict[str, bytes] = {}
     for path, part in module.named_modules():
@@ -65,7 +68,9 @@ def hash_frozen_tensors(module: nn.Module) -> dict[str, bytes]:
 
 
 def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:
-    """Reject a custom loss that changes its own state, by comparing it with the hashes taken `before` a batch.
+    """Reject a custom loss that changed its own state while it processed a batch.
+
+    `before` holds the hashes of the loss's state before that batch.
 
     Raises
     ------

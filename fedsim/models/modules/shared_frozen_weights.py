@@ -80,7 +80,7 @@ def share_frozen_parameters(
 
 def have_equal_bytes(one: Tensor, other: Tensor) -> bool:
     """Return whether two contiguous CPU tensors of the same size hold the same bytes, without copying them."""
-    left, right = _view_bytes(one), _view_bytes(other)
+    left, right = _view_as_bytes(one), _view_as_bytes(other)
     parts = (slice(first, first + _COMPARED_BYTES) for first in range(0, len(left), _COMPARED_BYTES))
     return all(np.array_equal(left[part], right[part]) for part in parts)
 
@@ -148,7 +148,10 @@ def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
 
 
 def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[SharedMemorySegment, list[str]]:
-    """Find or create shared memory that holds most of the given parameters. Return it and the names that it holds."""
+    """Find a shared memory segment that holds most of the given parameters, or create one.
+
+    Return the segment and the names of the parameters that it holds.
+    """
     signature = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
     key, total = sha256(repr(signature).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
     with _lock_marker_folder() as folder:
@@ -167,7 +170,10 @@ def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[SharedMemoryS
 
 
 def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[SharedMemorySegment]:
-    """Yield the shared memory segments that may fit a model: this process's first, then those of other processes."""
+    """Yield the shared memory segments that may hold a model's frozen parameters.
+
+    The segments of this process come first, followed by those of other processes.
+    """
     yield from [segment for segment in _segments if segment.key == key]
     for marker in [] if folder is None else sorted(folder.glob("*.*.*")):
         marker_key, process, file = marker.name.split(".", 2)
@@ -186,7 +192,7 @@ def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
     with open(os.memfd_create(f"fedsim-frozen-{key}", flags), "wb") if seals else tempfile.TemporaryFile() as file:
         for name, offset in _compute_offsets(frozen).items():
             file.seek(offset)
-            file.write(_view_bytes(frozen[name]).data)
+            file.write(_view_as_bytes(frozen[name]).data)
         file.flush()
         if seals:
             import fcntl  # Only systems with memfd_create get here.
@@ -219,5 +225,5 @@ def _lock_marker_folder() -> Iterator[Path | None]:
         os.close(lock)
 
 
-def _view_bytes(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
+def _view_as_bytes(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
     return tensor.detach().reshape(-1).view(torch.uint8).numpy()

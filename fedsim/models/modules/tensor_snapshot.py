@@ -49,7 +49,10 @@ def are_tensors_equal(one: Tensor, other: Tensor) -> bool:
 
 
 def perturb_weights(weights: Sequence[Tensor]) -> None:
-    """Add a little fixed noise to weights. A layer that starts at zero would hide the gradients of earlier layers."""
+    """Add small, reproducible noise to weights in place, before gradients are checked.
+
+    Without the noise, a layer that starts at zero would make the gradients of earlier layers zero.
+    """
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for weight in weights:

@@ -54,7 +54,7 @@ def check_model_folder(directory: Path) -> Iterator[str]:
         problem = "is a file" if directory.exists() else "does not exist"
         yield f"{directory} {problem}; give a model's folder or its hub name"
     elif (directory / "adapter_config.json").is_file():
-        yield f"{directory} holds an adapter; give the base model, or a model with the adapter merged into it"
+        yield f"{directory} holds only a peft adapter; give the base model, or a model with the adapter merged into it"
     elif not (directory / "config.json").is_file():
         yield f"{directory} has no config.json; give a folder that `save_pretrained` wrote"
     elif not any(next(directory.glob(pattern), None) for pattern in _WEIGHTS_PATTERNS):

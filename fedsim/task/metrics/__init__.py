@@ -35,7 +35,10 @@ def expand_metric_name(short_name: str) -> dict[str, Any]:
 
 
 def find_configured_metric(name: str) -> Any:
-    """Return the metric with this name from a scenario loaded in this process, or else the built-in one, or None."""
+    """Return the metric with the given name, or None if there is none.
+
+    The metrics of scenarios that this process has loaded are searched first, and then the built-in metrics.
+    """
     return configured_metrics.get(name) or find_builtin_metric(name)
 
 

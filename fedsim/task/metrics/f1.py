@@ -33,7 +33,10 @@ class F1(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Count each label's true, predicted and actual positives in a batch. A last flag is 1 for class scores."""
+        """Count each label's true positives, predicted positives and actual positives in a batch.
+
+        A fourth value is 1 if the outputs are class scores, and 0 if they are binary logits.
+        """
         import torch
 
         predicted = predict_labels(output, y)
@@ -54,7 +57,10 @@ class F1(TaskMetric):
 
 
 def count_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
-    """Count each class's true, predicted and actual positives for F1. A single binary output counts as two classes."""
+    """Count each class's true positives, predicted positives and actual positives, for the F1 score.
+
+    A single binary output counts as two classes.
+    """
     import torch
 
     if not are_class_scores(output, y) and y.numel() == len(y):

@@ -28,7 +28,7 @@ class F1Binary(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Count the true, predicted and actual positives of class 1. The task must have exactly two classes."""
+        """Count the true positives, predicted positives and actual positives of class 1 in a two-class task."""
         *counts, by_class = count_by_class(output, y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
