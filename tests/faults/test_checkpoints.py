@@ -188,7 +188,7 @@ def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path)
     place = CheckpointURL(f"memory://{tmp_path}/kept")
 
     def save(round: int, at: Callable[[str], None] = lambda step: None) -> None:
-        about: dict[str, Any] = {"run": "a", "round": round, "scenario_hash": "b", "versions": {}, "found": {}}
+        about: dict[str, Any] = {"run": "a", "round": round, "scenario_hash": "b", "versions": {}, "latest_results": {}}
         write_checkpoint(place, {"n": round}, lambda folder: {}, **about, keep=2, on_step=at)
 
     def cut(step: str) -> None:

@@ -54,10 +54,12 @@ def test_every_topology_is_covered_by_these_tests() -> None:
 
 
 @each_graph
-@pytest.mark.parametrize("law", ["metropolis", "uniform"])
+@pytest.mark.parametrize("method", ["metropolis", "uniform"])
 @pytest.mark.parametrize("self_weight", [None, 0.0, 0.3])
-def test_rows_sum_to_one_and_no_weight_is_negative(topology: Topology, count: int, law: Any, self_weight: Any) -> None:
-    mixed = matrix(topology.get_graph(EnvironmentInfo(1, count), 1), law=law, self_weight=self_weight)
+def test_rows_sum_to_one_and_no_weight_is_negative(
+    topology: Topology, count: int, method: Any, self_weight: Any
+) -> None:
+    mixed = matrix(topology.get_graph(EnvironmentInfo(1, count), 1), method=method, self_weight=self_weight)
     np.testing.assert_allclose(mixed.sum(axis=1), 1.0, rtol=0, atol=1e-14)
     assert (mixed >= 0).all()
 
@@ -97,7 +99,7 @@ def test_metropolis_weights_use_larger_degree() -> None:
 
 
 def test_uniform_weights_use_own_degree() -> None:
-    mixed = matrix(kinds.Star().get_graph(EnvironmentInfo(0, 5), 1), law="uniform")
+    mixed = matrix(kinds.Star().get_graph(EnvironmentInfo(0, 5), 1), method="uniform")
     assert mixed[1].tolist() == pytest.approx([0.5, 0.5, 0, 0, 0])
 
 

@@ -313,14 +313,14 @@ def test_resumed_run_equals_uninterrupted_run(ticks: Any, saved: Any, tmp_path: 
 def test_invalid_options_are_rejected_by_key(change: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as error:
         read(gossip(DIGITS, **change), {})
-    assert key in {problem.key for problem in error.value.find_problems}
+    assert key in {problem.key for problem in error.value.problems}
 
 
 def test_features_that_need_a_server_are_rejected() -> None:
     for section, key in (({"engine": {"kind": "flower"}}, "engine.kind"), ({"probe": {"every": 1}}, "probe")):
         with pytest.raises(ScenarioError) as error:
             read({**DIGITS, **section}, {})
-        assert [problem.key for problem in error.value.find_problems] == [key]
+        assert [problem.key for problem in error.value.problems] == [key]
 
 
 def test_saved_scenario_reproduces_run(tmp_path: Path) -> None:
