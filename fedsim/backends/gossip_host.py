@@ -89,5 +89,8 @@ class GossipHost:
         return encode_action(action, {"node": node.index, **values}, **vectors), publication
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""
+        """Call a method on this process's gossip nodes, and return the results by node.
+
+        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
+        """
         return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}

@@ -48,7 +48,7 @@ class SentWork:
 class CollectedReplies:
     """The replies to a round's training tasks, and the seconds that each host (worker process) spent on them.
 
-    `seconds` is this run's share of the time, if the clients of several runs trained in one batch.
+    If the clients of several runs trained in one batch, `seconds` is this run's share of the training time.
     """
 
     replies: Sequence[Message | Reply] = ()
@@ -57,7 +57,7 @@ class CollectedReplies:
 
 
 def cast_to_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
-    """Declare for the type checker that all replies are Flower messages, because the requests were too."""
+    """Return the replies unchanged, typed as Flower messages. Use it when the requests were Flower messages."""
     return cast(Iterable[Message], replies)
 
 
@@ -204,24 +204,28 @@ class NodeGrid(FixedGrid):
         """
 
     def pick_one_node_per_host(self) -> list[int]:
-        """Return one node of each worker process, so that `call_nodes` can reach every process once.
+        """Return one node (group of clients) per worker process, so that a call to these nodes reaches each worker.
 
         The list is empty if this backend cannot evaluate models in its workers.
         """
         return []
 
     def check_state_intact(self, method: str) -> None:
-        """Raise HostLostError if a worker was lost with its clients' state, unless `method` is `restore`.
+        """Raise HostLostError if a worker process died and the state of its clients has not been restored yet.
 
-        This keeps a checkpoint from being saved with incomplete state.
+        This keeps a checkpoint from being saved with incomplete state. `method` is the node method that is about to be
+        called; `restore` is always allowed.
         """
         if self.has_lost_state and method != "restore":
-            raise HostLostError(f"cannot call {method}: a host was lost, and its state is not restored yet")
+            raise HostLostError(
+                f"cannot call `{method}` on the nodes: a worker process was lost, and its clients' state "
+                "has not been restored from a checkpoint yet"
+            )
 
     def recompute_memory_sum(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Recompute the weighted sum of all clients' stored vectors called `name`, to check the server's running sum.
+        """Recompute the weighted sum of all clients' stored updates, to check the server's running sum.
 
-        The nodes' partial sums are added in node order.
+        `name` selects which of a client's stored vectors is summed. The nodes' partial sums are added in node order.
         """
         parts = self.call_nodes("sum_stored_vectors", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
@@ -230,7 +234,10 @@ class NodeGrid(FixedGrid):
         return total
 
     def replace_lost_hosts(self) -> None:
-        """Replace the worker processes that have died with new ones without client state, and drop all pending work."""
+        """Replace the worker processes that have died, and drop all pending work.
+
+        The new workers start without client state.
+        """
 
     def set_wait_timeout(self, limit_s: float) -> None:
         """Limit every later wait for a worker process to `limit_s` seconds."""

@@ -173,7 +173,10 @@ class Host:
         return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
 
     def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
-        """Train one client for a built-in Flower strategy, and return its model or its failure. Client i is node i."""
+        """Train one client for a built-in Flower strategy, and return its trained model or a failure report.
+
+        With these strategies, each node holds exactly one client, which has the same number.
+        """
         from fedsim.backends import flower_strategy_messages
         from fedsim.backends.flower.app_training import ClientAppTraining
 
@@ -218,9 +221,9 @@ class Host:
         )
 
     def _get_trainer(self, proximal_mu: float | None) -> Trainer:
-        """Return a trainer with the proximal coefficient mu that Flower's FedProx sent.
+        """Return a trainer that uses the proximal coefficient `proximal_mu`, as sent by Flower's FedProx.
 
-        None means the scenario's mu.
+        If it is None, the trainer uses the coefficient from the scenario.
         """
         if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
             return self.trainer
@@ -239,7 +242,9 @@ class Host:
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[PublishedModels] = ()
     ) -> tuple[list[Any], float, PublishedModels]:
-        """Run a round's (node, request) pairs in node order, and return the replies and the seconds taken.
+        """Run this process's training requests for one round, and return the replies and the seconds taken.
+
+        `calls` holds (node, request) pairs, which run in node order.
 
         A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`. The third value is
         always empty: only the host for gossip publishes models to other hosts.
@@ -262,5 +267,8 @@ class Host:
         return list(finish_tasks(started, self.lane_batcher.train(collect_lanes(started))))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `method` on this process's nodes that are keys of `arguments`, and return the results by node."""
+        """Call a method on this process's nodes (groups of clients), and return the results by node.
+
+        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
+        """
         return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}

@@ -52,7 +52,7 @@ class HostJob:
     reference: Any = None
 
     def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """Return this job's calls that hold training tasks, each with the ids of the clients that it trains."""
+        """Return the training tasks in this job as pairs: an item of `calls`, and the ids of the clients it trains."""
         return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
@@ -194,7 +194,10 @@ class HostedGrid(NodeGrid):
 
     @abstractmethod
     def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
-        """Build one job for each worker process. `shares` maps a worker to (round, {key: (node, task or message)})."""
+        """Group a round's requests into one job for each worker process.
+
+        `shares` maps each worker to the round number and its requests, as {key: (node, task or message)}.
+        """
 
     @abstractmethod
     def send_job(self, job: HostJob) -> Any:
@@ -207,12 +210,15 @@ class HostedGrid(NodeGrid):
 
     @abstractmethod
     def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
-        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
+        """Start training one client alone, to find out whether it crashes the worker process.
+
+        Return a reference with which to wait for the result.
+        """
 
     def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
-        """Unpack a worker's result into (replies, seconds, published gossip models).
+        """Return a worker's result as its replies, its training time in seconds, and its models for gossip.
 
-        Raise LostError if it is unreadable.
+        Raise LostError if the result cannot be read.
         """
         return answer
 
@@ -225,22 +231,31 @@ class HostedGrid(NodeGrid):
         )
 
     def assign_and_dispatch(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
-        """Assign a round's work, given as {key: (node, task or message)}, to worker processes and send it."""
+        """Choose a worker process for each of a round's training requests, and send the requests.
+
+        `work` has the form {key: (node, task or message)}.
+        """
         host_of = self.choose_hosts(work.values())
         self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
 
     def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
-        """Send a round's work, given as {key: (host, node, task or message)}, to the worker processes that it names."""
+        """Send each of a round's training requests to the worker process that was chosen for it.
+
+        `work` has the form {key: (host, node, task or message)}.
+        """
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, request) in work.items():
             shares.setdefault(host, {})[key] = (node, request)
         self._jobs.update({job.host: job for job in self.build_jobs({h: (round, shares[h]) for h in sorted(shares)})})
         for job in self._jobs.values():
-            self._mark_crashed(job)
+            self._mark_crashing_clients(job)
         self.send_jobs([*self._jobs.values()])
 
     def choose_hosts(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
-        """Return the worker process of each node in this round: a fixed one, or one chosen to balance the load."""
+        """Choose the worker process that trains each node (group of clients) in this round.
+
+        The assignment is either fixed for the whole run, or made in each round to balance the load.
+        """
         if self.predict is None:
             return self.host_by_node
         costs = {node: self.predict(node, request) for node, request in work}
@@ -254,7 +269,7 @@ class HostedGrid(NodeGrid):
             first += host_class.hosts
         return host_of
 
-    def _mark_crashed(self, job: HostJob) -> None:
+    def _mark_crashing_clients(self, job: HostJob) -> None:
         """Mark the clients that crashed their worker process in this round, so that the retry skips them."""
         crashed = self._crashed.get(job.round)
         if crashed:
@@ -286,11 +301,10 @@ class HostedGrid(NodeGrid):
             except LostError as lost:
                 self._replace_host(job, lost)
                 if self.stateful:
-                    del self._jobs[
-                        job.host
-                    ]  # Already replaced; `replace_lost_hosts` must wait only for the other hosts.
+                    # This host is already replaced, so `replace_lost_hosts` must wait only for the other hosts.
+                    del self._jobs[job.host]
                     raise HostLostError(f"{lost}, together with its clients' stored updates") from lost
-                self._mark_crashed(job)
+                self._mark_crashing_clients(job)
                 job.reference = self.send_job(job)
 
     def _compute_time_limit(self, job: HostJob) -> float | None:

@@ -38,7 +38,10 @@ def build_model_record(params_record: ArrayRecord, order: ClientInstructions) ->
 
 
 def build_model_versions_record(task: Task) -> ArrayRecord:
-    """Return a Flower record for asynchronous training, with each model version in use and the vectors sent with it."""
+    """Return a Flower record with all versions of the global model that asynchronous clients are training from.
+
+    The record also holds the other vectors that were sent with each version.
+    """
     assert task.buffered is not None
     versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
     for version, order in task.buffered.instructions.items():
@@ -98,12 +101,18 @@ def encode_task(task: Task, model: Any) -> RecordDict:
 
 
 def is_task(request: Task | RecordDict) -> bool:
-    """Return whether a request is a fedsim training task, plain or encoded, and not from a built-in Flower strategy."""
+    """Return whether a request is a fedsim training task, as opposed to a message from a built-in Flower strategy.
+
+    The task may be a `Task` object or may be encoded as Flower records.
+    """
     return isinstance(request, Task) or TASK in request
 
 
 def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
-    """Return the ids of the clients that a training task, plain or encoded, may train, in ascending order."""
+    """Return the ids of the clients that a training task may train, in ascending order.
+
+    The task may be a `Task` object or may be encoded as Flower records.
+    """
     if isinstance(request, Task):
         return request.clients_to_train
     header, columns = _read_header_and_columns(request)
@@ -197,9 +206,10 @@ def decode_reply(content: RecordDict) -> Reply:
 
 
 def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
-    """Return a task's JSON header and its columns: the ids (int64 viewed as float64), then the coefficients.
+    """Return the JSON header and the arrays of a training task that is encoded as Flower records.
 
-    These take only two entries of the record, because Flower checks the type of every entry.
+    The first array holds the client ids (int64 viewed as float64), and the others hold the aggregation coefficients.
+    The header and the arrays use only two entries of the record, because Flower checks the type of every entry.
     """
     config_record: Any = content[TASK]
     header: dict[str, Any] = json.loads(config_record[HEADER])
@@ -212,7 +222,9 @@ ACTION_RECORD = "peer"
 
 
 def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
-    """Encode a request or reply as a Flower record: the name of an action, JSON values and one-dimensional arrays.
+    """Encode a named request to a node, or the node's reply, as a Flower record.
+
+    `action` is the name, `fields` holds JSON values, and `arrays` holds one-dimensional arrays.
 
     >>> decode_action(encode_action("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})

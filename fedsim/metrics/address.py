@@ -28,7 +28,7 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
     """
     allowed = "give a file (runs/fedsim.db), sqlite:///FILE or postgresql://USER@HOST/DATABASE"
     if not str(store).strip():
-        raise ScenarioError(f"metrics.store: is empty; {allowed}")
+        raise ScenarioError(f"metrics.store: the database address is empty; {allowed}")
     if isinstance(store, Path) or "://" not in store:
         return URL.create("sqlite", database=_resolve_file(store, start))
     try:

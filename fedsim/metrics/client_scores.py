@@ -43,7 +43,10 @@ class ClientScores:
     probabilities: Vector | None
 
     def get_included_values(self, kind: str) -> Vector:
-        """Return each client's score for one kind of model, with NaN for the clients excluded from its statistics."""
+        """Return the score of each client, with NaN for the clients that are excluded from the summary statistics.
+
+        `kind` selects the evaluated model: `client` (the global model), `personal` or `last_seen`.
+        """
         return np.where(self.included[kind], self.values[kind], np.nan)
 
     def to_vectors(self) -> Vectors:

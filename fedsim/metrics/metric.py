@@ -262,7 +262,10 @@ def _define_client_statistics(
 
 
 def define_per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Define the statistics over clients of a task metric, for the global, personal and last-trained models."""
+    """Define the metrics that summarize a task metric, such as accuracy, over clients (the mean, for example).
+
+    There is one set each for the global model, the personal models, and the models that the clients last trained.
+    """
     return _define_client_statistics(
         metric.name, metric.unit, metric.better, metric.can_be_negative, metric.largest_possible_value
     )

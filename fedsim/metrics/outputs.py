@@ -27,9 +27,10 @@ class StartFolders(NamedTuple):
 
     @classmethod
     def read(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
-        """Return the working directory and the run folder as recorded at the run's start, or else the current ones.
+        """Read the working directory and the run folder that were recorded when the run started.
 
-        `home` is the final location of the run folder, if the run is being written somewhere else.
+        If there is no record, return the current ones. `home` is the final location of the run folder, if the run is
+        being written somewhere else.
         """
         try:
             working, run = json.loads((run_folder / RUN_INFO_FILE).read_text(encoding="utf-8"))["began"]
@@ -45,9 +46,10 @@ def resolve_output_path(path: str, run_folder: Path) -> Path:
 
 
 def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
-    """Return the current location of a path that was recorded when the run folder was at `before`.
+    """Return the current location of an output file or folder, which may have moved together with the run folder.
 
-    If the run folder has moved, return the path at the same position relative to it, provided that this path exists.
+    `before` is the run folder's location when `path` was recorded. If the run folder has moved, return the path at the
+    same position relative to it, provided that this path exists.
     """
     now = os.path.abspath(run_folder)
     if now == before:

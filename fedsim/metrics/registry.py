@@ -148,7 +148,9 @@ def check_rankable(name: str) -> str | None:
 
 
 def select_task_metrics(names: Iterable[str]) -> list[str]:
-    """From a run's metric names, select the test metrics other than loss and accuracy, and the per-client summaries.
+    """Select the evaluation metrics to show in addition to the test loss and the test accuracy.
+
+    These are the other `test_*` metrics in `names`, followed by the main per-client statistics, such as the mean.
 
     >>> select_task_metrics(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
     ['test_mse', 'test_r2', 'client_r2_mean']
@@ -174,7 +176,9 @@ def format_unit(name: str) -> str:
 
 
 def get_display_name(name: str) -> str:
-    """Return a metric's label for tables and plots. The tag `this`, which means the run's own strategy, is omitted.
+    """Return a metric's label for tables and plots.
+
+    A tag (the part of the name after the dot) is appended, except for `this`, which means the run's own strategy.
 
     >>> get_display_name("test_accuracy")
     'test accuracy'

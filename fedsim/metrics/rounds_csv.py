@@ -70,7 +70,10 @@ class RoundsCsv:
         self.close()
 
     def truncate(self, round: int | None) -> None:
-        """Atomically remove the rows after `round` from rounds.csv. With None, keep all complete, consecutive rows."""
+        """Atomically remove the rows of all rounds after `round` from rounds.csv.
+
+        If `round` is None, keep the rows up to the first missing or incomplete round.
+        """
         if round is not None:
             self.scalars.truncate(round)
         with reporting_disk_errors(self._path):
@@ -105,7 +108,9 @@ class RoundsCsv:
             except FileNotFoundError:
                 on_disk = None
             if opened.st_size != self._size:
-                raise DiskError(f"{self._path}: was modified by another process during the run, so its rows are lost")
+                raise DiskError(
+                    f"{self._path}: another process modified this file during the run, so its rows are lost"
+                )
             if on_disk is not None and (on_disk.st_dev, on_disk.st_ino) == (opened.st_dev, opened.st_ino):
                 return False
             atomic_write(self._path, os.pread(self._file.fileno(), self._size, 0))

@@ -126,14 +126,14 @@ class Spool:
             return self._file
         # Without locks, the lock file of the run folder is the only sign that the spool's owner may still be writing.
         if not self._store and not has_shared_locks(self.path.parent) and self.path.with_name(".lock").exists():
-            raise BlockingIOError("the run that owns this spool may still be running")
+            raise BlockingIOError("the run that wrote this file of undelivered events may still be running")
         new = create and not self.path.exists()
         file = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
         try:
             lock_file(file)
             # If the file was removed between opening and locking, appended events would be lost.
             if not self.path.exists() or os.fstat(file).st_ino != self.path.stat().st_ino:
-                raise BlockingIOError("another process has just delivered this spool")
+                raise BlockingIOError("another process has just delivered the events in this file and removed it")
             if new:
                 sync_folder(self.path.parent)  # the file's name must survive a power cut, too
             with open(self.path, "rb") as reader:

@@ -122,7 +122,7 @@ def is_summary_modified(path: Path) -> bool:
     --------
     Check a run's summary::
 
-        assert not altered(Path("runs/demo/summary.json"))
+        assert not is_summary_modified(Path("runs/demo/summary.json"))
     """
     content = path.read_bytes()
     summary = json.loads(content)

@@ -69,7 +69,10 @@ class AccessRules:
 
     @property
     def tokens(self) -> list[str]:
-        """The valid access tokens: each comma-separated part of the setting `token`, and also its whole text."""
+        """The access tokens that the service accepts.
+
+        The setting `token` is split at commas. The whole text is accepted too, because a token may contain a comma.
+        """
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
 

@@ -75,14 +75,15 @@ class EncodedArray(_StrictModel):
     @model_validator(mode="after")
     def _check_size(self) -> EncodedArray:
         if math.prod(max(1, length) for length in self.shape) > MAX_ARRAY_ELEMENTS:
-            raise ValueError(f"shape {self.shape} is too large")
+            raise ValueError(f"the array's shape {self.shape} is too large; the limit is {MAX_ARRAY_ELEMENTS} elements")
         try:
             content = base64.b64decode(self.data, validate=True)
         except (binascii.Error, ValueError) as error:
-            raise ValueError(f"data is not base64: {error}") from error
+            raise ValueError(f"the array's `data` is not valid base64: {error}") from error
         if len(content) != math.prod(self.shape) * int(self.dtype[2:]):
             raise ValueError(
-                f"data holds {len(content)} bytes, which does not match shape {self.shape} of {self.dtype}"
+                f"the array's `data` holds {len(content)} bytes, which does not match "
+                f"its shape {self.shape} and dtype {self.dtype}"
             )
         return self
 
@@ -167,7 +168,7 @@ class RunEndedEvent(_Event):
             level = [inner for item in level for inner in _list_children(item)]
             if not level:
                 return self
-        raise ValueError(f"summary is nested deeper than {MAX_SUMMARY_DEPTH} levels")
+        raise ValueError(f"the run's summary is nested deeper than {MAX_SUMMARY_DEPTH} levels")
 
 
 def _list_children(value: Any) -> list[Any]:

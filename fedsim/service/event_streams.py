@@ -51,7 +51,10 @@ def select_page_metrics(store: Store, run: str) -> list[str]:
 
 
 def build_snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
-    """Return the initial data for a run's dashboard page (curves and phase times), and the last round of each curve."""
+    """Return the initial data for a run's dashboard page, and the last round of each metric curve.
+
+    The data holds the curves and the average time spent in each phase of a round.
+    """
     curves = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
     last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
     phases = queries.read_averages(store, run, PHASE_METRICS)

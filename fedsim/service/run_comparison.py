@@ -33,11 +33,13 @@ Vector = npt.NDArray[np.float64]
 def build_comparison_data(
     store: Store, runs: Sequence[RunDescription], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
-    """Return the curves of one metric for several runs, with bands and a table of differences.
+    """Return the data for comparing runs on one metric: curves, confidence bands and a table of differences.
 
-    Every curve has at most `points` points, including the last one. A band's `x` is the mean over its seeds in the same
-    round. The table compares each group's final values with those of the first group, paired by seed. Unsuccessful runs
-    are excluded from the bands and the table, and are counted in `not_counted`.
+    Runs that differ only in their seed form a group, and each group has one band. A band's `x` is the mean over its
+    seeds in the same round. Every curve has at most `points` points, including the last one.
+
+    The table compares each group's final values with those of the first group, paired by seed. Unsuccessful runs are
+    excluded from the bands and the table, and are counted in `not_counted`.
     """
     names = [metric, *AXES[axis]]
     series = read_series(store, {(description.run, name): -1 for description in runs for name in names})
@@ -110,7 +112,10 @@ def _compute_mean_x(x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], r
 def _compute_x_values(
     series: Mapping[RunMetricKey, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]
 ) -> Vector:
-    """Return the x value of each of a run's `rounds` on `axis`, or NaN if the run lacks the metrics for that axis."""
+    """Return the position of each given round on a plot's x axis, such as the elapsed time.
+
+    The positions are NaN if the run lacks the metrics for that axis.
+    """
     if axis == "round":
         return rounds.astype(np.float64)
     measurements = [series[run, name] for name in AXES[axis] if (run, name) in series]
@@ -128,7 +133,10 @@ def _compute_x_values(
 def _build_table(
     grouped: Sequence[RunGroup], series: Mapping[RunMetricKey, Series], metric: str
 ) -> list[dict[str, Any]]:
-    """Return a row for each group: its last values over seeds, and the paired difference to the first group."""
+    """Return the comparison table, with one row for each group of runs that differ only in their seed.
+
+    A row summarizes the metric's final values, and their difference from the first group, paired by seed.
+    """
     final_values = [
         {
             seed: _get_last_value(series[run, metric])

@@ -205,6 +205,6 @@ class Store:
         with self._engine.connect() as connection:
             if not connection.dialect.has_table(connection, schema.version.name):
                 raise schema.StoreError(
-                    f"{self}: this database is not a fedsim store, because it lacks fedsim's tables"
+                    f"{self}: this is not a fedsim results database, because it lacks fedsim's tables"
                 )
             schema.check_schema_version(connection)

@@ -38,7 +38,10 @@ def check_database_setup(url: URL) -> None:
 
 
 def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
-    """Create the SQLAlchemy engine for a database URL. The lock timeout `busy_s` and `writes` apply only to SQLite."""
+    """Create the SQLAlchemy engine for a database URL.
+
+    Two arguments apply only to SQLite: `busy_s` is the lock timeout in seconds, and `writes` enables writing.
+    """
     check_database_setup(url)
     return _create_postgres_engine(url) if get_sqlite_file(url) is None else _create_sqlite_engine(url, busy_s, writes)
 
@@ -77,7 +80,7 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     @event.listens_for(engine, "connect")
     def configure(connection: Any, _: Any) -> None:
         if "vfs" in parameters:
-            _leave_wal_without_shared_memory(connection)
+            _disable_write_ahead_log(connection)
         if writes:
             _set_journal_mode(connection, mode)
         else:
@@ -108,8 +111,11 @@ def _set_journal_mode(connection: Any, mode: JournalMode | None) -> None:
     connection.execute(f"PRAGMA synchronous={'NORMAL' if current == 'wal' else 'FULL'}")
 
 
-def _leave_wal_without_shared_memory(connection: Any) -> None:
-    """Convert a WAL file that was copied to a file system without locks. SQLite opens it only in exclusive mode."""
+def _disable_write_ahead_log(connection: Any) -> None:
+    """Turn off the write-ahead log (WAL) of an SQLite file that was copied to a file system without locks.
+
+    On such a file system, SQLite can open a WAL file only in exclusive mode.
+    """
     for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=DELETE", "locking_mode=NORMAL"):
         connection.execute(f"PRAGMA {pragma}").fetchall()
     connection.execute("SELECT count(*) FROM sqlite_master").fetchall()  # the next read releases the lock

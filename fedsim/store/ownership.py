@@ -27,9 +27,10 @@ def hash_token(token: str | None) -> str:
 
 
 def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> None:
-    """Record `sender` as the owner of the new runs in `wanted`, inside the caller's transaction.
+    """Record which access token owns each new run, inside the caller's transaction.
 
-    Raises RunOwnershipError if one of the runs belongs to another sender.
+    `sender` is the token's hash, and `wanted` holds the ids of the runs that it wants to write. Raises
+    RunOwnershipError if one of the runs belongs to another token.
     """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))

@@ -100,12 +100,12 @@ _SERIES = (
 
 
 def read_series(store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10**9) -> dict[RunMetricKey, Series]:
-    """Return the (rounds, values) series of each (run, metric) key in `wanted`, with at most `most` points each.
+    """Read metric curves from the database, and return {(run, metric): (rounds, values)}.
 
-    `wanted` maps each key to a round number, and only later rounds are returned.
+    `wanted` maps each (run, metric) pair to a round number, and only later rounds are returned. Each curve has at most
+    `most` points. Pairs without values are omitted.
 
-    Pairs without values are omitted. Rows come from the driver's cursor, because creating Row objects would take longer
-    than the query.
+    Rows come directly from the database cursor, because creating Row objects would take longer than the query.
     """
     series = {}
     with store.reading() as connection:

@@ -45,7 +45,10 @@ def read_free_memory(proc: Path) -> int | None:
 
 
 def _read_memory_limits(proc: Path) -> Iterator[tuple[int, Path, str]]:
-    """Yield each cgroup's memory limit, with the file that holds its usage and its key prefix in `memory.stat`."""
+    """Yield the memory limit of each cgroup that contains this process.
+
+    Each item is (limit in bytes, file with the current usage, prefix of the keys in `memory.stat`).
+    """
     for group in _find_cgroup_folders(proc, "memory"):
         for limit_file, usage_file, prefix in MEMORY_FILES:
             with suppress(OSError, ValueError):  # the other version, or the limit "max"

@@ -32,7 +32,9 @@ class Mount(NamedTuple):
 
     @property
     def is_network(self) -> bool:
-        """Whether other machines may use the same files. FUSE counts, because sshfs and many others are built on it.
+        """Whether this is a network file system, whose files other machines may also use.
+
+        FUSE file systems count unless they are known to be local, because sshfs and many others are built on FUSE.
 
         >>> Mount("/home", "nfs4").is_network, Mount("/a", "fuse.sshfs").is_network, Mount("/", "ext4").is_network
         (True, True, False)

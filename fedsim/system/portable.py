@@ -69,7 +69,7 @@ def get_open_file_limit(default: int) -> int:
 
 
 def read_memory_ulimits() -> dict[str, int]:
-    """Return the limits on this process's memory in bytes, by the shell command that sets each of them."""
+    """Return this process's memory limits in bytes, under the keys `ulimit -v` and `ulimit -d` if they are set."""
     if not HAS_LOCKS:
         return {}
     kinds = {"ulimit -v": resource.RLIMIT_AS, "ulimit -d": resource.RLIMIT_DATA}

@@ -69,7 +69,7 @@ class CheckpointURL:
         return self
 
     def check_access(self) -> None:
-        """Write, list, read and delete a small test file, as saving and pruning checkpoints will.
+        """Check that checkpoints can be kept in this folder, by writing, listing, reading and deleting a test file.
 
         Raises
         ------
@@ -149,7 +149,7 @@ class CheckpointURL:
             files.invalidate_cache()  # other processes write here too
             yield files, root.rstrip("/")
         except Exception as error:  # each store's library has exceptions of its own
-            raise DiskError(f"{self.url}: cannot be reached or written: {error!r}") from error
+            raise DiskError(f"{self.url}: cannot access this remote folder: {error!r}") from error
 
 
 def _resolve_filesystem(url: str) -> tuple[Any, str]:
@@ -176,7 +176,11 @@ def hash_files(folder: Path) -> Digests:
 
 
 def call_node_method(node: Any, method: str, arguments: Sequence[Any]) -> Any:
-    """Call a method on a node (a group of clients) by name. For a checkpoint URL, use a temporary local copy."""
+    """Call a method of a node (a group of clients) by name, with support for remote checkpoint folders.
+
+    If the first argument is a `CheckpointURL`, the method receives a temporary local folder instead. The files are
+    downloaded before a restore, and uploaded after a save.
+    """
     if not arguments or not isinstance(arguments[0], CheckpointURL):
         return getattr(node, method)(*arguments)
     remote, *rest = arguments

@@ -130,7 +130,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    opened = ProcessHosts._unpack_answer
+    opened = ProcessHosts._unpack_result
 
     def unread(hosts: ProcessHosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         if not copy and not killed:  # the answer to a round's messages
@@ -141,7 +141,7 @@ def test_host_that_dies_before_reply_is_read_is_replaced(
                 time.sleep(0.01)
         return opened(hosts, answer, host, copy=copy)
 
-    monkeypatch.setattr(ProcessHosts, "_unpack_answer", unread)
+    monkeypatch.setattr(ProcessHosts, "_unpack_result", unread)
     alone = fedsim.run(build_scenario(strategy, **model), out=tmp_path / "alone")
     run = execute_run(read(build_scenario(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed

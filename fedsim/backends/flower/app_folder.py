@@ -41,14 +41,14 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     """
     project = folder / "pyproject.toml"
     if not project.is_file():
-        raise ScenarioError(f"{folder}: is not a Flower app, because it contains no pyproject.toml")
+        raise ScenarioError(f"{folder}: this folder is not a Flower app, because it contains no pyproject.toml")
     try:
         app = get_project_config(folder)["tool"]["flwr"]["app"]
         server, client = str(app["components"]["serverapp"]), str(app["components"]["clientapp"])
         config = flatten_dict(app.get("config", {}))
     except (KeyError, ValueError) as error:
         text = " ".join(str(error).split())
-        raise ScenarioError(f"{project}: not the configuration of a Flower app: {text}") from error
+        raise ScenarioError(f"{project}: this file is not a valid Flower app configuration: {text}") from error
     values = read_overrides(overrides)
     options = ", ".join(config) or "none"
     problems = [
@@ -85,19 +85,21 @@ def read_overrides(overrides: Sequence[str]) -> dict[str, Any]:
 
 
 def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
-    """Split one `--run-config` value into pieces. Yield each as (original text, TOML)."""
+    """Split one `--run-config` argument into single settings, and yield each as (original text, TOML text)."""
     if text.endswith(".toml"):
         try:
             yield text, Path(text).expanduser().read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
-            raise ScenarioError(f"--run-config: {text}: cannot be read: {error}") from error
+            raise ScenarioError(f"--run-config: cannot read the file {text}: {error}") from error
         return
     yield from ((rest, rest) for rest in KEY_VALUE_PATTERN.sub(" ", text).split())
     yield from ((f"{key}={value}", f"{key} = {value}") for key, value in KEY_VALUE_PATTERN.findall(text))
 
 
 def import_app_component(app: FlowerApp, component: str) -> Any:
-    """Import and return the app's `serverapp` or `clientapp`. The app's modules shadow others with the same names.
+    """Import and return the ServerApp or the ClientApp of a Flower app.
+
+    `component` is `serverapp` or `clientapp`. The app's modules take priority over other modules with the same names.
 
     Raises
     ------
@@ -115,7 +117,10 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # a missing dependency of the app; the traceback shows what imports it
-        raise ScenarioError(f"{app.folder / 'pyproject.toml'}: {component}: there is no module {error.name}") from error
+        raise ScenarioError(
+            f"{app.folder / 'pyproject.toml'}: {component}: the module {error.name} was not found; "
+            "check its name under [tool.flwr.app.components]"
+        ) from error
 
 
 def _find_imported_app_modules(folder: Path) -> dict[str, str]:

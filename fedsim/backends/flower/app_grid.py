@@ -36,8 +36,8 @@ ASSIGNED_HOST_WAIT_FRACTION = 0.25
 class PendingMessage:
     """A message from the ServerApp that is waiting for a worker process to run the ClientApp on it.
 
-    It has a destination node, a sequence number among that node's messages, and a time from which any worker may take
-    it.
+    `node` is its destination, and `sequence_number` is its position among the messages for that node. After the time
+    `any_host_after`, any free worker may handle it instead of the node's usual worker.
     """
 
     message: Message
@@ -194,9 +194,9 @@ class AppGrid(FixedGrid):
     # Called by the hosts
 
     def wait_for_message(self, host: int, timeout_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
-        """Wait for a message that this worker may handle.
+        """Wait for the next ServerApp message that the given worker process may handle.
 
-        Return it with its node's Flower `Context`, or None on timeout.
+        Return the message together with the Flower `Context` of its destination node, or None on timeout.
         """
         until = time.monotonic() + timeout_s
         with self._changed:

@@ -66,7 +66,7 @@ class AppParticipation:
 
     @contextmanager
     def configuring_round(self, round: int) -> Iterator[None]:
-        """Mark the block in which the Flower strategy selects the clients of a round, and make that round current."""
+        """Set the current round. Use this context manager while the Flower strategy selects the round's clients."""
         with self._lock:
             self._round, self._polls = round, 0
         try:
@@ -101,9 +101,9 @@ class AppParticipation:
                 self._current.invited.add(node)
 
     def count_training_batch(self, messages: Iterable[Message]) -> None:
-        """Count a batch that contains training messages.
+        """Increase the count of rounds if a batch of messages contains a training message.
 
-        In a ServerApp with its own loop, each such batch is a round.
+        This count numbers the rounds of a ServerApp that has its own loop instead of `Strategy.start`.
         """
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 

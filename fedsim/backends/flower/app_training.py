@@ -38,7 +38,10 @@ NUM_EXAMPLES_KEY = "num-examples"
 
 @dataclass(frozen=True)
 class ClientAppTraining:
-    """The settings for local training with a Flower ClientApp, with the app's source files for other machines."""
+    """The settings for training clients with a Flower ClientApp.
+
+    They include the app's source files, so that machines without a copy of the app can run it.
+    """
 
     project: FlowerProject
     run_config: Mapping[str, Any]
@@ -66,7 +69,10 @@ class ClientAppTraining:
         return f"the ClientApp of {self.project.folder.name}"
 
     def locate_folder(self) -> Path:
-        """Return the app's folder on this machine: the original if it matches, and otherwise a temporary copy."""
+        """Return a folder on this machine that holds the Flower app's source files.
+
+        This is the app's original folder if it has identical files here. Otherwise it is a temporary copy.
+        """
         original = self.project.folder
         # Another machine may have a different or older app at the same path.
         if all(
@@ -154,7 +160,10 @@ class _LoadedApp:
         return f"{file}:{line.partition(',')[0]}: {text}"
 
     def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> CustomResult:
-        """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
+        """Validate the ClientApp's reply, and convert it to the client's training result.
+
+        `names` are the keys of the arrays that the app received.
+        """
         array_records = list(content.array_records.values())
         metric_records = list(content.metric_records.values())
         if len(array_records) != 1:

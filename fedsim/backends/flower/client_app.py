@@ -57,7 +57,10 @@ class NodeApp(ClientApp):
         self.get_input_files = get_input_files
 
     def __call__(self, message: Message, context: Context) -> Message:
-        """Handle one message: a query for this SuperNode's partition, a call of a node's method, or a training task."""
+        """Handle one message from the server and return the reply.
+
+        The message is a training task, a call of a node's method, or a request for this SuperNode's partition id.
+        """
         content = message.content
         if records.ACTION_RECORD in content:
             action, _, _ = records.decode_action(content)
@@ -119,7 +122,10 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
 
 
 class CachedHostFactory:
-    """Builds the `Host` that trains clients in Flower's simulation, once per process, from Ray's object store."""
+    """Creates and caches the object that trains clients (a `Host`) in each process of Flower's simulation.
+
+    The settings and the data are read from Ray's object store.
+    """
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes

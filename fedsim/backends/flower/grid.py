@@ -80,7 +80,10 @@ class FlowerGrid(NodeGrid):
         self._wait_for_nodes()
 
     def _get_partition_id(self, node: int) -> int:
-        """Return the partition id of the SuperNode that holds a node. One SuperNode may hold several nodes."""
+        """Return the partition id of the Flower SuperNode that runs a given node (group of clients).
+
+        One SuperNode may run several nodes.
+        """
         return node % self._num_partitions
 
     def _wait_for_nodes(self) -> None:
@@ -109,7 +112,8 @@ class FlowerGrid(NodeGrid):
             missing = ", ".join(str(part) for part in range(self._num_partitions) if part not in self._flower_ids)
             if missing and now - began > CONNECT_TIMEOUT_S:
                 raise ClusterLostError(
-                    f"no SuperNode with partition-id {missing} connected within {CONNECT_TIMEOUT_S:.0f} s"
+                    f"no SuperNode with partition-id {missing} connected within {CONNECT_TIMEOUT_S:.0f} s; "
+                    "start one SuperNode for each partition-id, and check that it can reach the SuperLink"
                 )
             if missing and now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
@@ -165,7 +169,10 @@ class FlowerGrid(NodeGrid):
             self._in_flight.update(zip(self.flower_grid.push_messages(messages), sent, strict=True))
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Wait for the replies and return them by message id. The task of a lost stateless node is sent again."""
+        """Wait for the replies to the given messages, and return them by message id.
+
+        If a SuperNode is lost and it held no client state, its task is sent again.
+        """
         requested, contents = set(message_ids), self._wait_for_replies()
         self.host_seconds = {}
         for node, content in contents.values():
@@ -238,7 +245,10 @@ class FlowerGrid(NodeGrid):
         self._wait_for_replies()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method (`save`, `restore` or a query) on each node in `arguments`, and return the results by node."""
+        """Call a method on several nodes (groups of clients), and return the results by node.
+
+        `arguments` maps each node to its arguments. `method` is `save`, `restore` or a query, such as `get_lane_size`.
+        """
         self.check_state_intact(method)
         self._wait_for_replies()
         for node, node_arguments in arguments.items():

@@ -29,7 +29,9 @@ def to_fit_arguments(content: RecordDict) -> RecordDict:
 
 
 def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
-    """Convert the result of `fit` to a reply with named arrays, and metrics with the example count under `examples`.
+    """Convert the result of a legacy client's `fit` to a reply in the format of Flower's message API.
+
+    The reply holds the arrays under `names`. Its metrics hold the number of examples under the key `examples`.
 
     Raises
     ------

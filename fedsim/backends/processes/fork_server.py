@@ -45,7 +45,9 @@ HOST_MAIN_FUNCTION = f"{WORKER_MODULE}:serve"
 
 
 class ForkServer:
-    """Starts a fork server, without waiting for its imports, and requests workers from it.
+    """Starts a fork server, which is a helper process that creates worker processes quickly by forking itself.
+
+    The constructor does not wait for the server's imports. Call `fork` to request a worker.
 
     Parameters
     ----------
@@ -118,7 +120,9 @@ class ForkServer:
             except OSError:
                 response = b""
         if len(response) < RESPONSE.size:
-            raise ClusterLostError(f"the fork server that starts worker processes (process {self.pid}) has ended")
+            raise ClusterLostError(
+                f"the helper process that starts workers (the fork server, pid {self.pid}) has ended unexpectedly"
+            )
         return int(RESPONSE.unpack(response)[0])
 
     def close(self) -> None:

@@ -71,9 +71,9 @@ class ProcessGrid(HostedGrid):
             yield HostJob(host, round, keys, [contents[key] for key in keys])
 
     def send_jobs(self, jobs: Sequence[HostJob]) -> None:
-        """Send a round's jobs.
+        """Send all jobs of a round to their worker processes, without waiting for the results.
 
-        They are serialized together, so that the model is written to shared memory only once.
+        The jobs are serialized together, so that the model is written to shared memory only once.
         """
         for job, packed in zip(
             jobs, self.hosts.packer.write([self._build_arguments(job) for job in jobs]), strict=True
@@ -88,7 +88,10 @@ class ProcessGrid(HostedGrid):
         return [(node, _decode_if_task(request)) for node, request in job.calls], self.published
 
     def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
-        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
+        """Start training one client alone, to find out whether it crashes the worker process.
+
+        Return a reference with which to wait for the result.
+        """
         return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_task(call[1]), client)
 
 

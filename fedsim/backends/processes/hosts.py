@@ -49,7 +49,7 @@ class HostProcess:
     has_started: bool = False
     heartbeat_timer: HeartbeatTimer = field(default_factory=HeartbeatTimer)
 
-    def receive_answer(self, timeout_s: float) -> None:
+    def receive_result(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the result of a call and store it.
 
         Raise EOFError or OSError if the worker has ended.
@@ -141,14 +141,14 @@ class ProcessHosts:
 
         The result's arrays lie in shared memory, and the worker's next call overwrites them.
         """
-        return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
+        return self._unpack_result(self._wait_for_result(reference, host, doing, limit_s), host, copy=False)
 
-    def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
+    def _wait_for_result(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
         handle = self.processes[host]
         began = last_notice = time.monotonic()
         while reference not in handle.answers:
             try:
-                handle.receive_answer(1.0)
+                handle.receive_result(1.0)
             except (EOFError, OSError) as error:
                 raise self._diagnose_loss(host) from error
             now = time.monotonic()
@@ -167,7 +167,7 @@ class ProcessHosts:
         handle.consumed_calls.add(reference)
         return handle.answers[reference]
 
-    def _unpack_answer(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
+    def _unpack_result(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         succeeded, content = answer
         if not succeeded:
             if isinstance(content, FedsimError):
@@ -180,7 +180,7 @@ class ProcessHosts:
 
     def wait_and_copy(self, reference: int, host: int, doing: str) -> Any:
         """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
-        return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
+        return self._unpack_result(self._wait_for_result(reference, host, doing), host, copy=True)
 
     def replace(self, host: int) -> None:
         """Kill a worker process if it is still running, and start a new one without client state."""

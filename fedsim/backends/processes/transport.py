@@ -79,7 +79,10 @@ class SharedMemoryPacker:
         return [self._build_packed_value(body, arrays) for body, arrays in pickled]
 
     def pack_without_writing(self, value: Any) -> PackedValue:
-        """Serialize one more value without writing to shared memory. Arrays that are already there are referenced."""
+        """Pickle a value for another process, and leave the shared memory unchanged.
+
+        An array that the last `write` put into shared memory is sent as a reference. Other arrays are copied.
+        """
         return self._build_packed_value(*_pickle_with_buffers(value, pickle.dumps))
 
     def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PackedValue:

@@ -87,7 +87,7 @@ def _select_task_clients(task: Task, positions: Ids) -> Task:
 def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
     """Combine the replies to tasks that were split for load balancing into one reply per node.
 
-    They must be in order.
+    `replies` must be in the order of the tasks that `balance_load` returned.
     """
     merged = []
     for _, (combined, *rest) in groupby(replies, lambda reply: reply.node):

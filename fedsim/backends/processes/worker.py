@@ -56,15 +56,18 @@ class Worker:
     def handle_all(
         self, calls: Sequence[Any], published: Sequence[PackedValue]
     ) -> tuple[list[Any], float, list[PackedValue]]:
-        """Run a round's tasks, and return the replies, the seconds taken, and the location of any published models.
+        """Run this worker's training tasks for one round.
 
-        In gossip, the models for other workers stay in shared memory, so they never pass through the main process.
+        Return the replies, the seconds taken, and the location of the models that other workers need for gossip. These
+        models stay in shared memory, so they never pass through the main process.
         """
         try:
             # A new reader for each phase, because the next publications lie in other memory.
             received = [packed.read(SharedMemoryReader()) for packed in published]
         except (OSError, ValueError) as error:
-            raise HostLostError(f"cannot read the models of another host, which was lost ({error})") from error
+            raise HostLostError(
+                f"cannot read the neighbors' models for gossip: the worker that held them was lost ({error})"
+            ) from error
         replies, seconds, publications = self.host.handle_all(calls, received)
         if not publications:
             return replies, seconds, []
@@ -79,7 +82,10 @@ class Worker:
         self.host.train_single_client(node, content, client)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `method` on each of this worker's nodes that is a key of `arguments`, and return the results by node."""
+        """Call a method on this worker's nodes (groups of clients), and return the results by node.
+
+        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
+        """
         return self.host.call_nodes(method, arguments)
 
 

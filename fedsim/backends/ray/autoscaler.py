@@ -37,7 +37,10 @@ class AutoscalerStatus(NamedTuple):
 
 @contextmanager
 def requesting_resources(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
-    """Request each bundle of resources from the cluster, and withdraw the request when the block ends."""
+    """Request resources from the Ray cluster while this block runs, so that the autoscaler adds machines.
+
+    Each item of `bundles` gives the resources of one actor. The request is withdrawn when the block ends.
+    """
     from ray.exceptions import RayError
     from ray.util.placement_group import placement_group, remove_placement_group
 

@@ -79,9 +79,9 @@ class ClusterLossDetector:
         self._checked = time.monotonic()
 
     def check(self, *, thoroughly: bool = False) -> None:
-        """Raise ClusterLostError if the control service, or Ray on this machine, has stopped.
+        """Raise ClusterLostError if the Ray cluster's head service (GCS), or Ray on this machine, has stopped.
 
-        The control service is contacted at most every `CHECK_INTERVAL_S` seconds, unless `thoroughly` is set.
+        The GCS is contacted at most every `CHECK_INTERVAL_S` seconds, unless `thoroughly` is set.
         """
         import ray
 

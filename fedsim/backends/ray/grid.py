@@ -102,11 +102,16 @@ class RayGrid(HostedGrid):
         except ClusterLostError as failure:
             cause = failure.__cause__
             if self.published and isinstance(cause, RayTaskError) and isinstance(cause.cause, ObjectLostError):
-                raise HostLostError(f"host {job.host} needs the models of another host, which was lost") from cause
+                raise HostLostError(
+                    f"host {job.host} cannot read the neighbors' models for gossip: the worker that held them was lost"
+                ) from cause
             raise
 
     def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
-        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
+        """Start training one client alone, to find out whether it crashes the Ray actor.
+
+        Return a reference with which to wait for the result.
+        """
         return self.hosts.call(job.host, "train_single_client", call, client, *self._build_arguments(job))
 
     def _build_arguments(self, job: HostJob) -> list[Any]:

@@ -87,7 +87,10 @@ class HostActor:
         return version_check.read_software_versions()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `method` on each of this actor's nodes that is a key of `arguments`, and return the results by node."""
+        """Call a method on this actor's nodes (groups of clients), and return the results by node.
+
+        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
+        """
         results: dict[int, Any] = self.host.call_nodes(method, arguments)
         return results
 
@@ -186,7 +189,9 @@ class RayHosts:
             raise self._build_connection_error(error) from error
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for the result of a call to a Ray actor. During a long wait, log the activity `doing` every few seconds.
+        """Wait for the result of a call to a Ray actor, and return it.
+
+        During a long wait, a message is logged every few seconds. `doing` names the actor's activity in that message.
 
         Raises
         ------

@@ -74,7 +74,11 @@ class RaySession:
 
 
 def choose_temporary_root() -> str:
-    """Return the first of `RAY_TMPDIR`, `TMPDIR` and /tmp that is writable and short enough for Ray's sockets."""
+    """Return the folder in which a local Ray session creates its temporary files.
+
+    It is the first of `RAY_TMPDIR`, `TMPDIR` and /tmp that is writable and whose path is short enough for Ray's
+    sockets.
+    """
     for variable in ("RAY_TMPDIR", "TMPDIR"):
         if not os.environ.get(variable):
             continue
@@ -144,7 +148,9 @@ def open_ray_session(
         raise ClusterLostError(f"no Ray cluster at {address}: {error}") from error
     except RuntimeError as error:
         if "ersion mismatch" in str(error):  # Ray's own check of the Ray and Python versions
-            raise ClusterLostError(f"the Ray cluster at {address} has other software versions: {error}") from error
+            raise ClusterLostError(
+                f"the Ray cluster at {address} runs a different version of Ray or Python than this process: {error}"
+            ) from error
         raise
     except ValueError as error:
         if "object_store_memory" in str(error) or "num_gpus" in str(error):
@@ -180,7 +186,9 @@ def _configure_ray_environment(environment: dict[str, str]) -> None:
 
 
 def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | None = None) -> None:
-    """Call `init` to start a session in `folder` on the loopback interface. A failed start is repeated once.
+    """Start a Ray session on this machine by calling `init`, and try once more if that fails.
+
+    The session keeps its files in `folder` and listens on the loopback interface.
 
     Ray gives up after half a minute, however busy the machine is. This function waits as long as Ray's processes are
     alive, up to `START_TIMEOUT_S` seconds or until a signal arrives.
@@ -248,9 +256,10 @@ def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[
 
 
 def _start_raylet_without_waiting(start_raylet: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `Node.start_raylet`, so that the raylet knows the ports of its two agents before they have started.
+    """Wrap Ray's `Node.start_raylet`, so that Ray can start on a slow machine.
 
-    Otherwise it waits for the agents, and crashes if they need more than 15 seconds. Ray has no setting for that limit.
+    The raylet (Ray's scheduler on each machine) normally waits for two agent processes to report their ports, and
+    crashes after 15 seconds. Ray has no setting for that limit, so the wrapper provides the ports in advance.
     """
     from ray import _raylet
 

@@ -39,7 +39,10 @@ class LargeRecord:
         self._reference: Any = None
 
     def get_reference(self, shares_memory: bool) -> Any:
-        """Return a reference to the record: in shared memory if the actor can read that, else in Ray's store."""
+        """Return a reference through which a Ray actor can read this record's arrays.
+
+        It points to shared memory if the actor can read that memory, and to Ray's object store otherwise.
+        """
         if shares_memory and self.shared_ref:
             return self.shared_ref
         if self._reference is None:
@@ -57,7 +60,7 @@ class RayJob(HostJob):
 def build_ray_job(
     host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeRecord]
 ) -> RayJob:
-    """Combine the messages for one Ray actor into a job, and take their large records out.
+    """Combine the messages for one Ray actor into a job. Large arrays, such as the model, are sent separately.
 
     `large_records` collects the round's large records by `id`, so that all jobs share them.
     """
@@ -83,7 +86,7 @@ def build_ray_job(
 def unpack_call(
     call: NodeCall, attachments: Sequence[ArrayRecord | SharedRecordRef], reader: SharedMemoryReader
 ) -> tuple[int, RecordDict]:
-    """Return the destination node and the complete message of a call, with its large records put back."""
+    """Rebuild a message whose large arrays were sent separately. Return its destination node and its content."""
     node, content, detached = call
     for name, position in detached.items():
         content[name] = _read_record(attachments[position], reader)
@@ -98,7 +101,7 @@ def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> N
 
 
 def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
-    """Move the large records of an actor's replies to its shared memory, and return their locations for each reply."""
+    """Move the large arrays out of a Ray actor's replies into shared memory, and return their locations."""
     names = [[name for name, record in content.items() if _is_large_record(record)] for content in contents]
     removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
     shared_refs = iter(_write_records(shared, removed) if removed else [])
@@ -108,7 +111,10 @@ def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -
 def attach_large_records(
     contents: Sequence[RecordDict], shared_refs: Sequence[Mapping[str, SharedRecordRef]], reader: SharedMemoryReader
 ) -> None:
-    """Put large records from an actor's shared memory back into its replies. The actor's next call overwrites them."""
+    """Complete a Ray actor's replies with the large arrays that the actor left in its shared memory.
+
+    The arrays are not copied, so the actor's next call overwrites them.
+    """
     for content, locations in zip(contents, shared_refs, strict=True):
         for name, record in locations.items():
             content[name] = _read_record(record, reader)

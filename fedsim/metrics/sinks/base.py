@@ -42,9 +42,9 @@ class Sink(ABC):
         """Release the sink's files and connections. fedsim calls this once, after the run's last event."""
 
     def rescue(self, events: Sequence[Event]) -> None:  # noqa: B027
-        """Save events that were not delivered because `write` hangs.
+        """Save the events that could not be delivered because this sink's `write` call is stuck.
 
-        fedsim calls this at the end, from another thread.
+        fedsim calls this at the end of the run, from another thread.
         """
 
 

@@ -91,7 +91,10 @@ class HttpSink(SpoolingSink):
             self._connection = None
 
     def _post_batch(self, batch: Sequence[str]) -> None:
-        """Send one batch; status 200 means that it is stored. Reconnect once if an idle connection was closed."""
+        """Send one batch of events to the service, which answers with status 200 once it has stored them.
+
+        If the service has closed an idle connection, reconnect once.
+        """
         body = f"[{','.join(batch)}]".encode()
         headers = {"content-type": "application/json", "user-agent": "fedsim"}
         if self._token is not None:
@@ -105,7 +108,9 @@ class HttpSink(SpoolingSink):
                 raise
             status, text = self._send_request(body, headers)
         if status == http.client.FORBIDDEN:
-            raise SenderRejectedError(f"the server answered {status}: {_extract_error_detail(text)}")
+            raise SenderRejectedError(
+                f"the service rejected the events with HTTP status {status}: {_extract_error_detail(text)}"
+            )
         if status != http.client.OK:
             raise HttpStatusError(status, text)
 
@@ -132,7 +137,7 @@ def parse_address(url: str) -> SplitResult:
 def read_token(token_env: str | None) -> str | None:
     """Read the access token for `fedsim serve` from an environment variable.
 
-    Raise ScenarioError if unset or invalid.
+    Raise ScenarioError if the variable is not set or the token is invalid.
     """
     if token_env is None:
         return None

@@ -82,7 +82,7 @@ class SpoolingSink(Sink):
         self._close_connection()
 
     def rescue(self, events: Sequence[Event]) -> None:
-        """Save events in the local buffer file, because the database or service hangs and has not confirmed them."""
+        """Save unconfirmed events to the local buffer file. This is called when the database or service hangs."""
         self._spool.append(events)
 
     def _try_delivery(self) -> bool:
@@ -121,7 +121,7 @@ class SpoolingSink(Sink):
             self._reset_backoff()
 
     def _deliver_abandoned_spools(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
-        """Deliver the spool files that other runs left behind for the same database or service.
+        """Send the undelivered events that other runs left in their buffer files for the same database or service.
 
         The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
         """

@@ -53,7 +53,10 @@ class TensorBoardSink(Sink):
         """The round of the last rollback. Rounds up to this one may be reported again."""
 
     def write(self, events: Sequence[Event]) -> None:
-        """Write scalars, which reach the disk within 2 s. A rollback makes TensorBoard discard the later rounds."""
+        """Write the metrics in a batch of events to TensorBoard. They reach the disk within 2 seconds.
+
+        If the run returns to a checkpoint, TensorBoard discards the rounds after that checkpoint.
+        """
         for event in events:
             if isinstance(event, RolledBack):
                 self._rollback_round = event.round

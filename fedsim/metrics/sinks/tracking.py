@@ -53,7 +53,9 @@ def hide_passwords(text: str) -> str:
 
 
 def flatten_settings(event: RunStarted) -> dict[str, Any]:
-    """Return the settings of a run under the keys that `--set` takes, plus `strategy` for the strategy's name.
+    """Return a run's settings as a flat dict with dotted keys, such as `client.lr`.
+
+    The keys are those that `--set` accepts. The additional key `strategy` holds the strategy's name.
 
     >>> text = "client: {lr: 0.1}"
     >>> flatten_settings(
