@@ -50,7 +50,10 @@ class _BufferedStateStore(ClientStateStore):
     """
 
     def begin_server_step(self, step: int) -> None:
-        """Start a server step. Writes of earlier steps are committed, and those of an earlier attempt are discarded."""
+        """Start an asynchronous server step by committing the client states that earlier steps wrote.
+
+        If this step was attempted before, the writes of that attempt are discarded.
+        """
         super().begin_round(step)
 
     def begin_round(self, round: int) -> Mapping[int, bytes]:
@@ -84,7 +87,10 @@ class BufferedNode(Node):
         self._arriving_slots: dict[int, int] = {}
 
     def get_lane_size(self) -> int:
-        """Return how many asynchronous jobs can be trained early in one batch, or 0 if jobs must train on arrival."""
+        """Return how many clients can train together ahead of time, before the server is due to receive their updates.
+
+        Return 0 if each client must train in the server step in which its update arrives.
+        """
         return (
             self.trainer.clients_per_call
             if EARLY_UPDATES in self.memories and self.trainer.kernel_choice.lane_size > 1
@@ -110,11 +116,11 @@ class BufferedNode(Node):
         groups = _group_jobs(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat)) or [[]]
         for positions in groups:
             jobs = [work.arrivals[position] for position in positions]
-            part = self._select_arrivals(
+            part = self._select_arriving_updates(
                 task, np.array(positions, np.int64), reply.clients, last=positions is groups[-1]
             )
             part = replace(part, crashed=(*part.crashed, *(failed[job.number] for job in jobs if job.number in failed)))
-            part_reply = self._sum_arrivals(part, jobs, work)
+            part_reply = self._sum_arriving_updates(part, jobs, work)
             delivered = set(part_reply.clients.tolist())
             reply = _merge_replies(
                 reply, replace(part_reply, jobs=tuple(job.number for job in jobs if job.client in delivered))
@@ -133,7 +139,7 @@ class BufferedNode(Node):
                 )
         for position, job in enumerate(work.arrivals):
             if job.client == client and job.slot < 0:
-                part = self._select_arrivals(task, np.array([position]), _NO_CLIENTS, last=False)
+                part = self._select_arriving_updates(task, np.array([position]), _NO_CLIENTS, last=False)
                 super().train_single_client(_build_task_for_version(part, job, work), client)
 
     def _begin_round_in_stores(self, round: int) -> None:
@@ -143,9 +149,9 @@ class BufferedNode(Node):
         return self._step
 
     def _train_early_jobs(self, work: BufferedWork, crashed: Sequence[Failure]) -> dict[int, Failure]:
-        """Train asynchronous jobs before their updates are due, and store the updates.
+        """Train asynchronous clients before their updates are due at the server, and store the updates.
 
-        Return failures by job number.
+        Return the failures by job number.
         """
         failed: dict[int, Failure] = {}
 
@@ -176,7 +182,9 @@ class BufferedNode(Node):
                     lane[0].version + 1,
                     timeout_s=self.timeout_s,
                     known_failures=[failure for failure in crashed if failure.client in lane_clients],
-                    build_adjustments=partial(_add_draw_rounds, lane, partial(_convert_to_adjustments, instructions)),
+                    build_adjustments=partial(
+                        _add_seed_round_numbers, lane, partial(_convert_to_adjustments, instructions)
+                    ),
                 )
                 failures = delivery.run(
                     partial(self._store_early_updates, delivery.params, lane_clients, slots[first:])
@@ -185,7 +193,10 @@ class BufferedNode(Node):
         return failed
 
     def _gather_models(self, jobs: Sequence[JobAssignment], models: Mapping[int, Parameters]) -> Parameters:
-        """Return the model from which the jobs start, on the training device, or one row per job if versions differ."""
+        """Return the starting models of some asynchronous training jobs, on the training device.
+
+        The result is one vector if all jobs start from the same model version. Otherwise, it has one row per job.
+        """
         if len({job.version for job in jobs}) == 1:
             return self.device.move_array_cached("model", models[jobs[0].version])
         return self.device.move_array(np.stack([models[job.version] for job in jobs]))
@@ -202,7 +213,10 @@ class BufferedNode(Node):
         self.memories[EARLY_STATISTICS].write(slots_of_lane, statistics.view(np.float32))
 
     def _read_early_updates(self, clients: Ids, jobs: Sequence[JobAssignment]) -> Iterator[LaneResult]:
-        """Yield the stored updates of jobs that were trained early, in the same groups as if they were trained now."""
+        """Yield the stored updates of clients that trained before their updates were due at the server.
+
+        The updates come in the same groups (lanes) as if the clients trained now.
+        """
         slot_of = {job.client: job.slot for job in jobs}
         for first in range(0, len(clients), self.trainer.clients_per_call):
             lane_clients = clients[first : first + self.trainer.clients_per_call]
@@ -221,11 +235,11 @@ class BufferedNode(Node):
         slots = np.array([self._arriving_slots[client] for client in lane.clients.tolist()])
         return self.memories[LAST_SEEN].write(lane.clients, self.memories[EARLY_MODELS].read(slots)[1])
 
-    def _select_arrivals(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
-        """Return a task that covers only some of a server step's arriving updates, each from a different client.
+    def _select_arriving_updates(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
+        """Return a task for a subset of the updates that arrive in one server step, with at most one per client.
 
-        `positions` selects these arrivals. `delivered` holds the clients of the step's earlier parts, and `last` says
-        that no part follows.
+        `positions` selects the updates. `delivered` holds the clients of the step's earlier subsets, and `last` says
+        that no further subset follows.
         """
         clients = task.clients[positions]
         sums: dict[str, SumRequest] = {}
@@ -252,7 +266,7 @@ class BufferedNode(Node):
             buffered=None,
         )
 
-    def _sum_arrivals(self, part: Task, jobs: Sequence[JobAssignment], work: BufferedWork) -> Reply:
+    def _sum_arriving_updates(self, part: Task, jobs: Sequence[JobAssignment], work: BufferedWork) -> Reply:
         """Add a group of arriving updates to the requested sums, and return the reply for this group.
 
         Either all jobs of the group were trained early, or all of them train now from the same model version.
@@ -267,7 +281,9 @@ class BufferedNode(Node):
         if stored:
             return super().finish_task(started, self._read_early_updates(started.delivery.remaining_clients, jobs))
         if jobs[0].repeat:
-            started.delivery.build_adjustments = partial(_add_draw_rounds, jobs, started.delivery.build_adjustments)
+            started.delivery.build_adjustments = partial(
+                _add_seed_round_numbers, jobs, started.delivery.build_adjustments
+            )
         return super().finish_task(started)
 
 
@@ -275,7 +291,9 @@ _NO_CLIENTS: Ids = np.zeros(0, np.int64)
 
 
 def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment], Hashable]) -> list[list[int]]:
-    """Group the indices of jobs so that no group has a client twice, and all jobs of a group have the same key.
+    """Split asynchronous training jobs into groups that can train together, and return each group's job indices.
+
+    No group contains a client twice, and `classify` returns the same value for all jobs of a group.
 
     Each client's first job comes in the first groups, its second job in later ones, and so on.
 
@@ -303,10 +321,10 @@ def _convert_to_adjustments(instructions: ClientInstructions, clients: Ids) -> T
     return TrainingAdjustments(proximal_mu=instructions.proximal_mu, lr_factor=instructions.lr_factor)
 
 
-def _add_draw_rounds(
+def _add_seed_round_numbers(
     jobs: Sequence[JobAssignment], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
-    """Return the training adjustments for some clients, with the round numbers that seed their jobs' random draws."""
+    """Return some clients' changes to local training, extended by the round number that seeds each one's batches."""
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
     return replace(NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), draw_rounds=draws)

@@ -49,7 +49,7 @@ def sample_evaluation_clients(counts: npt.NDArray[np.int64], sample_size: int | 
 class ClientEvaluator:
     """Evaluates one model separately for each client, on the client's test examples or else on its training data.
 
-    Both methods take an optional function `run`, which can spread the work over worker processes.
+    The evaluation methods take an optional function `run`, which can spread the work over worker processes.
 
     Attributes
     ----------

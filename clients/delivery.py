@@ -108,7 +108,10 @@ class UpdateDelivery:
         return DeliveryResult(tuple(self._failures), dict(self._statistics), train_s)
 
     def _inject_faults(self, faults: FaultInjector, clients: Ids) -> tuple[Ids, Ids]:
-        """Record the injected faults. Return the clients that still train, and those whose update becomes NaN."""
+        """Simulate the configured client faults, and record crashes and lost messages as failures.
+
+        Return the clients that still train, and those among them whose update is to be replaced with NaN.
+        """
         masks = faults(self.round, clients)
         alive = np.ones(len(clients), bool)
         for kind in ("crash", "message_loss"):
@@ -230,7 +233,10 @@ class UpdateDelivery:
 
 
 def _raise_if_fatal(error: Exception) -> None:
-    """Raise `error` again if it must stop the run because no client is at fault, as when the GPU is out of memory."""
+    """Re-raise a training error that must stop the whole run, such as the GPU running out of memory.
+
+    Errors that are the fault of a single client are not raised.
+    """
     if isinstance(error, (*gpu.FATAL_ERRORS, ExampleError)):
         raise error
     if explained := gpu.explain_gpu_error(error, "while training"):

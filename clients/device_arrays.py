@@ -254,7 +254,7 @@ class DeviceArray(NDArrayOperatorsMixin):
 
 
 def _get_operand_dtype(value: Any) -> Any:
-    """Return the dtype of an array operand. For a Python number return its type, as NumPy's promotion rules need."""
+    """Return the dtype of an array, or the type of a Python number, for use in NumPy's type promotion."""
     if type(value) in (int, float):
         return type(value)
     return value.dtype if isinstance(value, DeviceArray) else np.asarray(value).dtype

@@ -131,14 +131,14 @@ class Evaluator:
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
     def use_kernel(self, kernel: str) -> None:
-        """Make evaluation compute convolutions like the named implementation of local training (kernel)."""
+        """Use the same convolution speedups for evaluation as for training. `kernel` names the training code in use."""
         self._forward = choose_forward_function(self._module, kernel, self.data.input_shape)
 
     @cached_property
     def batch_size(self) -> int:
         """The number of examples in an evaluation batch.
 
-        It affects rounding, so all processes of a run use the same.
+        The batch size affects rounding, so all processes of a run use the same value.
         """
         if self._batch_size is not None:
             return self._batch_size
@@ -271,9 +271,9 @@ class Evaluator:
         return self._fine_tuning[1]
 
     def _evaluate_test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
-        """Evaluate some test batches.
+        """Evaluate a model on some test batches.
 
-        For each, return the summed loss, its total weight and the metric measurements.
+        For each batch, return the summed loss, the total weight of its examples, and the metric measurements.
         """
         losses, measured = [], []
         with self._loaded_model(params) as is_independent:

@@ -120,7 +120,9 @@ def explaining_gpu_errors(activity: str = "") -> Iterator[None]:
 
 @contextmanager
 def hiding_gpus_on_cpu(device: object) -> Iterator[None]:
-    """Make PyTorch report no GPU inside a `with` block if `device` is the CPU. Much user code takes any GPU it sees.
+    """Hide all GPUs from PyTorch inside a `with` block if `device` is the CPU.
+
+    User code often moves its model to any GPU that it finds.
 
     Setting CUDA_VISIBLE_DEVICES would not work: CUDA reads it once, and a later run in this process may need the GPU.
     """

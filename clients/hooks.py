@@ -25,7 +25,10 @@ from fedsim.plugins.extension_point import copy_for_plugin
 
 @dataclass(frozen=True, eq=False)
 class _StartedLane:
-    """The hook inputs of a group of clients that is training, and the term that each hook added to their gradients."""
+    """The data that the strategy's client hooks need after a group of clients (a lane) has finished training.
+
+    It holds the hooks' inputs, and the term that each hook added to the clients' gradients.
+    """
 
     clients: Ids
     inputs: HookInputs
@@ -128,9 +131,10 @@ class ClientHookRunner:
         return self._memories[name].read(clients)
 
     def get_server_copy(self, name: str) -> Rows | None:
-        """Return what the server knows of a stored vector of the clients that have just trained, one row per client.
+        """Return the server's copy of a stored vector, such as a control variate, of each client that just trained.
 
-        Compression encodes the change from this copy. Return None if no hook stores a vector called `name`.
+        The result has one row per client. Compression encodes the change from this copy. Return None if no hook stores
+        a vector called `name`.
         """
         hook = next((hook for hook in self.hooks if name in hook.stored_vectors), None)
         if hook is None or self._last_lane is None:
@@ -162,7 +166,7 @@ def _are_same_clients(first: Ids, second: Ids) -> bool:
 
 
 def _scatter_rows(rows: Rows, positions: npt.NDArray[np.int64], count: int) -> Rows:
-    """Return `count` rows on the same device: `rows` at `positions`, and zeros elsewhere."""
+    """Return a matrix of `count` rows that holds `rows` at the indices `positions`, and zeros in all other rows."""
     if len(positions) == count:
         return rows
     scattered = np.zeros((count, rows.shape[1]), np.float32, like=rows)

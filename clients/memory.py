@@ -88,7 +88,10 @@ class Memory:
         return self._rows_per_block * self._format.row_bytes
 
     def begin_round(self, round: int) -> None:
-        """Start a round: commit the vectors written in an earlier round, or discard those of an earlier attempt."""
+        """Start a round by committing the client vectors that were written in the previous round.
+
+        If this round was attempted before, the writes of that attempt are discarded.
+        """
         if round == self._round:
             self._free += self._pending.values()
             self._pending = {}
@@ -107,7 +110,10 @@ class Memory:
         return self._format.round_trip(deltas, clients, self._round)
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Return the positions in `clients` of those that have a stored vector, and float32 copies of these vectors."""
+        """Read the stored vectors of some clients, and skip the clients that have none.
+
+        Return the positions in `clients` of the clients that have a vector, and float32 copies of their vectors.
+        """
         ids = clients.tolist()
         slots = {position: self._committed[client] for position, client in enumerate(ids) if client in self._committed}
         if self.reads_pending and self._pending:
@@ -166,7 +172,7 @@ class Memory:
         return np.stack([self._get_row(slot) for slot in slots])
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Bring the stored vectors to the end of `round`: commit that round's writes, or discard a later round's."""
+        """Commit the pending client vectors if they were written in `round` or earlier. Otherwise, discard them."""
         if self._round > round:
             self.begin_round(self._round)  # Opening a round again discards its writes.
             self._round = round

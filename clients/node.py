@@ -212,10 +212,10 @@ class Node:
         )
 
     def _train_absent_clients(self, started: StartedTask, clients: Ids) -> tuple[Failure, ...]:
-        """Train clients that do not take part in this round and send nothing. Return their failures.
+        """Train the clients that are absent in this round, without sending their updates. Return their failures.
 
-        They run the strategy's client hooks only if the hooks ask for it. Other hooks assume that the server has seen
-        every change of their stored vectors.
+        The strategy's client hooks run only if a hook sets `trains_offline`. Other hooks assume that the server has
+        seen every change of their stored vectors.
         """
         self._compressor = None
         task = replace(
@@ -230,7 +230,7 @@ class Node:
             clients=clients,
             faults=None,
             known_failures=(),
-            build_adjustments=self._make_adjustment_builder(task) if hooked else self._add_round_counts(None),
+            build_adjustments=self._make_adjustment_builder(task) if hooked else self._add_completed_round_counts(None),
             buffers=self._read_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
         with_hooks = partial(self._add_lane_to_sums, replace(task, all_clients=None), {}, [])
@@ -249,10 +249,11 @@ class Node:
         sketch: RandomProjection,
         order: ClientInstructions = NO_INSTRUCTIONS,
     ) -> tuple[Vector, Vector]:
-        """Return random projections of the update that each client would send in `round`, and of its stored update.
+        """Return random projections of each client's new update and stored update, for estimating bias and variance.
 
-        The estimate of bias and variance (the probe) uses them. Both results have one row per client, and a client
-        without a stored update has zeros. `order` is what the server would send with the model. Nothing is stored.
+        The new update is the one that the client would send in `round`. Both results have one row per client, and a
+        client without a stored update has zeros. `order` holds the instructions that the server would send with the
+        model. Nothing is stored.
         """
         delivery = self.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
         sketch = sketch.to_device(self.device)
@@ -349,9 +350,9 @@ class Node:
         return ids
 
     def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:
-        """Return parts of each client's personalized model.
+        """Return selected tensors of each client's personalized model, concatenated into one row per client.
 
-        Each row of `ranges` is a (start, end) in the flat model.
+        Each row of `ranges` holds the start and the end of one part of the flat model vector.
         """
         models, _ = self.build_client_models(params, clients, round)
         return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
@@ -361,7 +362,10 @@ class Node:
         return function(self, *arguments)
 
     def create_sibling_node(self, index: int) -> Node:
-        """Create a node with another index that shares this node's trainer. The clients must not store any vectors."""
+        """Create another node (group of clients) that shares this node's trainer and settings.
+
+        This is possible only if the clients store no vectors between rounds.
+        """
         assert not self.memories, "a node whose clients store vectors cannot be duplicated"
         common = self.trainer, None, self.faults, self.timeout_s, self.hook_runner.hooks
         return Node(index, *common, uplink=self._uplink, device=self.device, lora=self._lora)
@@ -379,7 +383,7 @@ class Node:
 
         delivery = self.begin_task(Task(round, params, clients, {})).delivery
         # Faults are injected into real rounds only.
-        replace(delivery, faults=None, build_adjustments=self._add_round_counts(None)).run(store_projections)
+        replace(delivery, faults=None, build_adjustments=self._add_completed_round_counts(None)).run(store_projections)
         return projections
 
     def compute_client_losses(self, models: Parameters, clients: Ids) -> Vector:
@@ -412,7 +416,10 @@ class Node:
         return [*memories] if self.states is None else [*memories, (self.states, stem)]
 
     def _begin_round(self, task: Task) -> Task:
-        """Start the task's round in all stores of client state, and return the task with its vectors on the device."""
+        """Begin a new round in every store of client state, and move the task's vectors to the training device.
+
+        Return the task with the moved vectors.
+        """
         self._begin_round_in_stores(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
             model, offset = task.params[: self.memories[OWN_MODEL].size], task.instructions.shared.get(OWN_MODEL_OFFSET)
@@ -450,14 +457,20 @@ class Node:
         return rows
 
     def _make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
-        """Return a function that gives some clients' training adjustments, such as a drift correction, or None."""
-        needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
-        return self._add_round_counts(self.hook_runner.make_adjustment_builder(task) if needs_hooks else None)
+        """Return a function that maps client IDs to their changes to local training, such as a drift correction.
 
-    def _add_round_counts(
+        Return None if local training needs no changes in this round.
+        """
+        needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
+        return self._add_completed_round_counts(self.hook_runner.make_adjustment_builder(task) if needs_hooks else None)
+
+    def _add_completed_round_counts(
         self, build: Callable[[Ids], TrainingAdjustments] | None
     ) -> Callable[[Ids], TrainingAdjustments] | None:
-        """Extend a builder of training adjustments to add each client's completed rounds, for `carry_batches`."""
+        """Wrap the function `build` so that its result also says how many rounds each client has completed.
+
+        With `client.carry_batches`, clients need this number to resume their shuffled data where they stopped.
+        """
         if COMPLETED_ROUNDS not in self.memories:
             return build
         return lambda ids: replace(
@@ -521,9 +534,9 @@ class Node:
         return vectors | carried
 
     def _collect_vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
-        """Return the updates and other vectors of trained clients by name.
+        """Return the updates of newly trained clients, and the other vectors that they computed, by name.
 
-        Those that are sent include compression error.
+        A vector that is sent to the server is returned as the server decodes it after compression.
         """
         computed, compressor = lane.deltas, self._compressor
         sent = {request.uploaded_vector for request in task.sums.values()}
@@ -545,7 +558,10 @@ class Node:
         return vectors
 
     def _read_memories(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
-        """Return those stored vectors of the clients that the server's requested sums need, by name."""
+        """Read the clients' stored vectors that are needed to compute the sums that the server requests.
+
+        Return them by name.
+        """
         wanted = {request.cohort_memory_name for request in task.sums.values()}
         return {
             name: self.hook_runner.read_memory(name, clients)
@@ -620,9 +636,9 @@ class StartedTask:
 
     @cached_property
     def batchable_lanes(self) -> list[Lane]:
-        """The task's client groups (lanes) that can be batched with those of other nodes.
+        """The task's groups of clients (lanes) that can train in one batch with the clients of other nodes.
 
-        If empty, the node trains alone.
+        If the list is empty, the node trains its clients separately.
         """
         delivery, splitter = self.delivery, self.node.trainer.lane_splitter
         if splitter is None or any(

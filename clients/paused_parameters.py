@@ -26,12 +26,17 @@ class PausedParameters:
     device: ArrayDevice
 
     def fill_paused(self, rows: Rows, old: Rows | None = None) -> Rows:
-        """Return the clients' vectors with the entries of paused parameters taken from `old`, or else set to zero."""
+        """Return the clients' vectors with new values for the parameters that do not train in this round.
+
+        These values are taken from `old`. If `old` is None, they are zero.
+        """
         mask = self.device.move_array(self.mask)
         return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
 
     def carry_over_stored(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
-        """Return the clients' updates with the entries of paused parameters copied from their stored updates.
+        """Fill in the parameters that do not train in this round from each client's stored update.
+
+        Return the completed updates.
 
         `stored` holds the stored updates of the clients at `positions`. `factors` rescales each client's stored update
         to this round's learning rate.
@@ -41,10 +46,10 @@ class PausedParameters:
         return self.fill_paused(deltas, old)
 
     def select_terms_for_sum(self, request: NodeRequest, terms: BatchContribution) -> BatchContribution:
-        """Return the client vectors to add to one requested sum, with zeros for paused parameters where needed.
+        """Return the client vectors to add to one sum, with zeros for the parameters that do not train in this round.
 
-        In `terms`, paused parameters hold their stored values. Only a linear sum that reads stored updates keeps these
-        values.
+        In `terms`, these parameters hold their stored values. As an exception, a linear sum that reads stored updates
+        keeps these values.
         """
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms

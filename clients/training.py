@@ -103,7 +103,7 @@ class Trainer:
         custom_work: CustomWorkFactory | None = None,
     ) -> None:
         if (config.training_kernel_name == "quadratic") != isinstance(data, QuadraticData):
-            raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
+            raise ScenarioError("model.name: the model `point` requires `dataset: quadratic`, and vice versa")
         check_image_shape(work.augment, data.input_shape)
         self.machine_fingerprint = set_reproducible_numerics(device)
         self._config, self.work, self._data, self._seed = config, work, data, seed
@@ -172,7 +172,7 @@ class Trainer:
     def create_module(self, *numbers: int) -> torch.nn.Module:
         """Build a new `nn.Module` with initial weights.
 
-        `numbers` extend the seed, so gossip clients can start differently.
+        The integers `numbers` are mixed into the seed, so that each gossip client can start from different weights.
         """
         shape, fields = self._data.input_shape, find_input_fields(self._data)
         return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
@@ -266,7 +266,7 @@ class Trainer:
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model as a flat vector.
 
-        `numbers` extend the seed, so gossip clients can start differently.
+        The integers `numbers` are mixed into the seed, so that each gossip client can start from different weights.
         """
         initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
         drawn = self._config.create_initial_parameters(self.layout, self._seed, *numbers, module_values=initial)
@@ -305,9 +305,7 @@ class Trainer:
         return buffers.writable_names if buffers.local else ()
 
     def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
-        """Split flat rows, one per client, into the tensors called `names`.
-
-        Return them as arrays with a leading client axis.
+        """Split one flat vector per client into the model tensors called `names`, each with a leading client axis.
 
         A tensor that the module holds under several names is returned under each of them.
         """
@@ -326,7 +324,7 @@ class Trainer:
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Convert a flat model vector to a `state_dict` of NumPy arrays.
 
-        `model.save` says if frozen tensors are included.
+        The scenario key `model.save` decides whether frozen tensors are included.
         """
         if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.split_into_views(params))
@@ -335,7 +333,7 @@ class Trainer:
 
     @property
     def example_flops(self) -> float:
-        """The estimated FLOPs of the forward pass for one example. For a custom module, all layers count as linear."""
+        """The estimated FLOPs of the forward pass for one example. For a custom module, this is 2 per parameter."""
         if self._config.training_kernel_name == "sequential":
             fields = find_input_fields(self._data)
             shape = self._data.input_shape if fields is None else fields.fields[0].shape
@@ -514,7 +512,7 @@ class Trainer:
     def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
         """Return one flat model per client, with the parameters of `starts` and the given buffers.
 
-        Either may be shared.
+        One of the two arguments may be a single vector that applies to all clients.
         """
         params = starts[..., : self.layout.size]
         count = len(params) if params.ndim > 1 else len(buffers)

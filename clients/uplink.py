@@ -8,7 +8,7 @@ vectors are rescaled, f is the current learning rate divided by that of the clie
     ef14       C(a), where a = x + f m          m <- a - C(a), the compression error
     ef21       g = f m + C(s (x - f m)) / s     m <- g, which is also the client's stored update
 
-A vector that a drift correction stores, such as SCAFFOLD's control variate, is a state and not a step. With any
+A vector that a drift correction stores, such as SCAFFOLD's control variate, persists between rounds. With any
 feedback setting, its change is compressed as under ef21: the server decodes m + C(x - m). The compression error is then
 part of the next change.
 
@@ -116,9 +116,9 @@ class UplinkCompressor:
         return decoded
 
     def _count_sent_entries(self, rows: Rows) -> int:
-        """Return how many entries of each client's vector are sent.
+        """Return how many entries of each client's vector are sent to the server.
 
-        Parameters that are paused in this round are not.
+        Parameters that do not train in this round are not sent.
         """
         return rows.shape[1] if self.sent_mask is None else int(self.sent_mask.sum())
 
@@ -132,9 +132,9 @@ class UplinkCompressor:
         self.sent_bytes += VALUE_BYTES * count * size
 
     def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, positions: Ids, old: Rows) -> Rows:
-        """Apply EF21: return each client's previous vector plus the compressed change.
+        """Apply EF21 error feedback: return each client's previous vector plus the compressed change of that vector.
 
-        A new client sends everything.
+        A client without a previous vector sends its vector uncompressed.
         """
         width = self._count_sent_entries(rows)
         self.count_uncompressed(len(clients) - len(positions), width)

@@ -154,7 +154,7 @@ class VectorizedModule:
         return self.read_parameters(self.module)
 
     def read_parameters(self, module: nn.Module) -> Parameters:
-        """Return a module's parameters as a flat vector: all initially trainable ones, even if user code froze them."""
+        """Return a module's trainable parameters as a flat vector, including those that user code has frozen since."""
         parts = [
             value.detach().reshape(-1).float() for name, value in module.named_parameters() if self._is_trainable[name]
         ]

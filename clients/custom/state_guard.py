@@ -41,13 +41,16 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
     changed += find_changed_names(initial_hashes, _hash_state(owner))
     if changed:
         raise PluginError(
-            f"{where}: changed {', '.join(changed)}; other processes would not see this change, so keep persistent "
-            "values in the client's state instead"
+            f"{where}: your code changed {', '.join(changed)}; other processes would not see this change, "
+            "so keep persistent values in the client's state instead"
         )
 
 
 def _get_setting_accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
-    """Return a getter and a setter for each process-wide setting that user code must not change, by description."""
+    """Return a getter and a setter for each process-wide setting that user code must not change.
+
+    The keys describe the settings for error messages.
+    """
     import torch
 
     return {

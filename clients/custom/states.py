@@ -145,7 +145,7 @@ class ClientStateStore:
         self._pending |= {client: state or b"" for client, state in new_states if state or client in self._committed}
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Bring the clients' states to the end of `round`: commit that round's writes, or discard a later round's."""
+        """Commit the clients' pending states if they were written in `round` or earlier. Otherwise, discard them."""
         if self._round <= round:
             self._committed |= self._pending
         self._round, self._pending = round, {}

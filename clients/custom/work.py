@@ -59,7 +59,7 @@ class UserClassWorkFactory:
     def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedWork:
         """Create an instance of the user's training class, and wrap it so that it can train this model on this data."""
         if self.config.sends_scalars and model.layout.buffers.size:
-            text = "sends scalars instead of a model, so it cannot send this model's buffers"
+            text = "this method sends scalars instead of a model, so it cannot send this model's buffers"
             raise ScenarioError(f"client.work: {text}; set model.buffers: frozen")
         return _LoadedWork(
             self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded_scalars
@@ -175,7 +175,7 @@ class _LoadedWork:
         if SHARED_ARGUMENT in self._optional_arguments:
             optional[SHARED_ARGUMENT] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
         with self._guard_user_code(client, round):
-            generator = self._make_generator(client, round)
+            generator = self._make_random_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
             returned = self._user_object.train(
                 self._model.module, batches, params.copy(), round, generator, client_state, **optional
@@ -203,12 +203,15 @@ class _LoadedWork:
             )  # This loads the returned module's tensors.
         return np.concatenate([self._model.read_parameters(self._model.module), self._model.read_buffers()])
 
-    def _make_generator(self, client: int, round: int) -> np.random.Generator:
+    def _make_random_generator(self, client: int, round: int) -> np.random.Generator:
         return rng.create_generator(self._seed, "client work", round, client)
 
     @contextmanager
     def _guard_user_code(self, client: int, round: int) -> Iterator[None]:
-        """Run user code with seeded random generators, reject changes to global state, and report errors by line."""
+        """Run user code in a `with` block with seeded random generators, and reject changes to global state.
+
+        An exception in the user's code becomes a PluginError that gives the file and line.
+        """
         try:
             with (
                 gpu.hiding_gpus_on_cpu(self._model.device),
@@ -261,7 +264,7 @@ class _LoadedWork:
         """Call the user's `restore` method to rebuild a client's full update from the few scalars that it sent."""
         with self._guard_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
-            delta = self._user_object.restore(scalars, params, batches.lr, self._make_generator(client, round))
+            delta = self._user_object.restore(scalars, params, batches.lr, self._make_random_generator(client, round))
         return self._model.require_finite(self._convert_to_delta(delta, params), self._location)
 
     def _replay_recorded_scalars(
@@ -322,7 +325,7 @@ class _LoadedWork:
         values = _convert_to_array(returned)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(returned).__name__}" if values is None else f"shape {values.shape}"
-            raise PluginError(f"{self._location}: expected a delta of shape ({layout.size},), got {got}")
+            raise PluginError(f"{self._location}: the returned update must have shape ({layout.size},), got {got}")
         return values.astype(np.float32)
 
     def _read_buffers(
@@ -333,7 +336,9 @@ class _LoadedWork:
         params: Parameters,
         before: npt.NDArray[np.float32],
     ) -> npt.NDArray[np.float32]:
-        """Return the model's buffers after custom training: from the returned update if it has them, else the module's.
+        """Return the model's buffers, such as batch normalization statistics, after custom training.
+
+        A buffer is taken from the returned update if the update contains it, and otherwise from the module.
 
         Raises
         ------
@@ -350,9 +355,9 @@ class _LoadedWork:
             x, _ = next(iter(batches))
             if missing := [name for name in self._model.find_changing_buffers(x) if name not in named]:
                 raise PluginError(
-                    f"{self._location}: trained a different module than it was given, and returned a delta without "
-                    f"{missing[0]}, a buffer that changes in training; return the trained module, or the "
-                    "differences of its whole state_dict, or set model.buffers: frozen to keep the buffers fixed"
+                    f"{self._location}: the returned update lacks the buffer {missing[0]}, which changes in training. "
+                    "fedsim cannot read it, because your code trained a different module than it was given. Return "
+                    "the trained module or the differences of its whole state_dict, or set model.buffers: frozen"
                 )
         starts = np.cumsum((0, *buffer_layout.sizes))
         for index, name in enumerate(buffer_layout.names):
@@ -372,7 +377,7 @@ class _LoadedWork:
             values = _convert_to_array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
-                raise PluginError(f"{self._location}: the delta's {name} {got}, expected {shape}")
+                raise PluginError(f"{self._location}: in the returned update, {name} {got}; expected shape {shape}")
             parts.append(values.astype(np.float32).reshape(-1))
         return np.concatenate(parts)
 

@@ -48,7 +48,10 @@ class TensorSlices:
 
     @staticmethod
     def from_layout(layout: Layout, which: str) -> TensorSlices:
-        """Select parameter tensors of a model: "all" of them, or the "weights", which have at least two dimensions."""
+        """Return the names and positions of a model's parameter tensors in the flat model vector.
+
+        `which` is "all" for every tensor, or "weights" for only those with at least two dimensions.
+        """
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
         return TensorSlices(

@@ -143,7 +143,10 @@ class GossipNode:
         return clients // self.settings.num_nodes
 
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
-        """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
+        """Train some gossip clients for one round, each from its own model.
+
+        Return a report for the main process, the IDs of the clients that succeeded, and their trained models.
+        """
         indices = self._find_indices(clients)
         starts, optimizer_state = (
             self.models[indices],
@@ -196,7 +199,10 @@ class GossipNode:
         return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
 
     def _build_adjustments(self, clients: Ids) -> TrainingAdjustments:
-        """Return training adjustments that hold each client's number of completed rounds, for `carry_batches`."""
+        """Tell local training how many rounds each client has completed, so that it can resume its shuffled data.
+
+        This is needed for `client.carry_batches`.
+        """
         return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_indices(clients)])
 
     def merge(
@@ -323,7 +329,7 @@ class GossipNode:
         return report, {name: np.array([score[name] for score in scores]) for name in names}
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""
+        """Undo the gossip clients' latest training if it belongs to a round after `round`. Otherwise, make it final."""
         undo, self._undo_record = self._undo_record, None
         if undo is None or undo.round <= round:
             return

@@ -231,19 +231,20 @@ class _GraphReader(fx.Interpreter):
             raise _UnsupportedModuleError
         elif type(part) is nn.Linear and x.ndim == 2:
             yield Dense(
-                self._claim_parameter(part.weight), None if part.bias is None else self._claim_parameter(part.bias)
+                self._mark_parameter_used(part.weight),
+                None if part.bias is None else self._mark_parameter_used(part.bias),
             )
         elif type(part) is nn.Conv2d and x.ndim == 4 and part.padding_mode == "zeros":
             left, right, above, below = part._reversed_padding_repeated_twice
             if (left, above) != (right, below):
                 raise _UnsupportedModuleError
-            weight = self._claim_parameter(part.weight)
+            weight = self._mark_parameter_used(part.weight)
             self.images[weight] = tuple(x.shape[1:])
             yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
             if part.bias is not None:
-                yield ConvolutionBias(self._claim_parameter(part.bias))
+                yield ConvolutionBias(self._mark_parameter_used(part.bias))
         elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
-            options = _read_options(node, part, p=0.5, training=True)
+            options = _read_layer_options(node, part, p=0.5, training=True)
             if options["training"]:
                 yield Dropout(options["p"], channels=kind in _CHANNEL_DROPOUT)
         elif kind in _RELU:
@@ -259,7 +260,7 @@ class _GraphReader(fx.Interpreter):
         elif kind not in _NO_OPS:
             raise _UnsupportedModuleError
 
-    def _claim_parameter(self, weight: Tensor) -> int:
+    def _mark_parameter_used(self, weight: Tensor) -> int:
         """Return the index of a trainable parameter and mark it as used.
 
         A frozen or reused parameter aborts tracing.
@@ -269,7 +270,7 @@ class _GraphReader(fx.Interpreter):
         return self._unused.pop(id(weight))
 
 
-def _read_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dict[str, Any]:
+def _read_layer_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dict[str, Any]:
     """Return the options of a layer or of a function call. `defaults` must be in the order of the arguments."""
     if part is not None:
         return {name: getattr(part, name) for name in defaults}
@@ -280,7 +281,7 @@ def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> boo
     """Return whether a pooling has disjoint 2x2 windows and no further options."""
     last: dict[str, Any] = {"ceil_mode": False, "count_include_pad": True, "divisor_override": None}
     last = last if mean else {"dilation": 1, "ceil_mode": False}
-    options = _read_options(node, part, kernel_size=None, stride=None, padding=0, **last)
+    options = _read_layer_options(node, part, kernel_size=None, stride=None, padding=0, **last)
     sizes = options["kernel_size"], options["stride"] or 2, options["padding"], options.get("dilation", 1)
     usual = not (options["ceil_mode"] or options.get("divisor_override"))
     return usual and [*map(as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
@@ -288,7 +289,7 @@ def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> boo
 
 def _is_softmax_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
     """Return whether a softmax normalizes each example separately, so that batches can be joined and split freely."""
-    axis = _read_options(node, part, dim=None)["dim"]
+    axis = _read_layer_options(node, part, dim=None)["dim"]
     return x.ndim == 2 if axis is None else bool(axis % x.ndim)
 
 
@@ -315,7 +316,7 @@ def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], wei
     layers[first] = replace(start, is_first=True)
     for depth in reversed(range(len(layers))):
         if isinstance(layer := layers[depth], Convolution) and layer.is_simple:
-            layers[depth:] = _choose_implementation(
+            layers[depth:] = _choose_fastest_convolution(
                 layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
             )
     return LayerChain(tuple(layers), first)
@@ -332,10 +333,13 @@ def _is_elementwise(layer: Layer) -> bool:
     return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.elementwise)
 
 
-def _choose_implementation(
+def _choose_fastest_convolution(
     layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
 ) -> list[Layer]:
-    """Choose the fastest implementation of a convolution, and return its layers followed by the later layers `rest`."""
+    """Replace a convolution layer with its fastest implementation, and return the network's layers from there on.
+
+    `rest` holds the layers that follow the convolution. A pooling layer among them may be fused with it.
+    """
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_sides(image):

@@ -390,7 +390,7 @@ BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, Window
 
 
 def _ensure_strides(x: Tensor, strides: tuple[int, ...]) -> Tensor:
-    """Return `x` with the given strides, and copy it only if it has others."""
+    """Return the tensor `x` with the given memory strides. It is copied only if its strides differ."""
     return x if x.stride() == strides else torch.empty_strided(x.shape, strides).copy_(x)
 
 

@@ -122,7 +122,10 @@ def create_example_source(data: ClientData, device: torch.device) -> ExampleSour
             (id(data), device), DeviceResidentSource(data, device)
         )
     except torch.OutOfMemoryError as error:
-        raise CapacityError(f"the data ({data.nbytes} bytes) does not fit on {device}") from error
+        raise CapacityError(
+            f"the dataset ({data.nbytes} bytes) does not fit in the memory of {device}; "
+            "use a smaller dataset or `--device cpu`"
+        ) from error
 
 
 class GatheringSource:
@@ -144,7 +147,10 @@ class GatheringSource:
         return self.to_tensors(self._data.rows(clients, positions))
 
     def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
-        """Convert examples to tensors (x, y) on the device. On a CPU, freshly read lazy features are not copied."""
+        """Convert examples to tensors (x, y) on the training device.
+
+        On a CPU, the features of a lazily loaded dataset are not copied, because they have just been allocated.
+        """
         if isinstance(self._data, LazyData) and self._device.type == "cpu" and examples.x.ctypes.data % ALIGNMENT == 0:
             return torch.from_numpy(examples.x), copy_to_tensor(examples.y, self._device)
         return copy_to_tensor(examples.x, self._device), copy_to_tensor(examples.y, self._device)
@@ -255,7 +261,10 @@ def has_random_examples(source: ExampleSource) -> bool:
 
 
 class _BatchBlock(NamedTuple):
-    """The mini-batches that are loaded in one call: a range of local `steps`, for the `clients` in some `rows`."""
+    """A set of mini-batches that is loaded in one call: those of some clients for a range of local steps.
+
+    `clients` holds the client IDs, and `rows` holds the clients' rows in the round's `Batches`.
+    """
 
     clients: Ids
     rows: slice
@@ -267,7 +276,10 @@ def _is_lazy_dataset(source: ExampleSource) -> bool:
 
 
 def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
-    """Divide a round's local steps into ranges whose batches are loaded in one call. Lazy data load step by step."""
+    """Divide a round's local steps into ranges, so that the batches of each range can be loaded in one call.
+
+    For a lazily loaded dataset, each range is a single step.
+    """
     chunk = 1 if _is_lazy_dataset(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 

@@ -89,7 +89,7 @@ class LaneKernel:
     def sampling_settings(self) -> LocalTrainingConfig:
         """The local training settings that determine the mini-batches.
 
-        Runs that agree in these can share their batches.
+        Runs with the same values of these settings can share their batches.
         """
         return replace(self.work, lr=0.0, lr_decay=1.0, schedule=None, momentum=0.0, weight_decay=0.0, proximal_mu=0.0)
 
@@ -196,9 +196,9 @@ class LaneKernel:
         return copy_to_tensor(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
     def _sort_rows_unaligned(self, rows: Array, order: Ids | None) -> Tensor:
-        """Return per-client rows as a read-only tensor, sorted by `order`.
+        """Return an array with one row per client as a read-only tensor, with the rows sorted by `order`.
 
-        It may be unaligned, so no matmul may read it.
+        Do not use the result in a matrix product: its memory may be unaligned, which would change the rounding.
         """
         return as_readonly_tensor(rows if order is None else rows[order], self.device)
 

@@ -79,7 +79,9 @@ class Lane:
         )
 
     def rebase_updates(self, result: LaneResult, adjustments: TrainingAdjustments) -> LaneResult:
-        """Make the updates of clients that started from their own models relative to the global model, in place.
+        """Convert the clients' updates, in place, from (trained model - own start) to (trained model - global model).
+
+        This applies only if the clients started from their own models.
 
         Nothing changes if the strategy asks for updates that are relative to each client's starting point.
         """
@@ -156,7 +158,10 @@ class LaneBatcher:
         return LaneResults(self, lanes)
 
     def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
-        """Return a cached training kernel with the same model layout and settings, to reuse its buffers."""
+        """Return an earlier training kernel that is equivalent to `kernel`, so that its allocated memory is reused.
+
+        Kernels are equivalent if they have the same model layout and optimizer settings.
+        """
         return self._shared_kernels.setdefault((kernel.layout, kernel.step_settings), kernel)
 
     def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
@@ -183,9 +188,9 @@ class LaneResults:
         """The time spent on training so far."""
 
     def get_training_seconds(self, numbers: range) -> float:
-        """Return the seconds spent training the given groups of clients.
+        """Return the seconds spent training the given groups of clients (lanes).
 
-        Joined groups split their time by client count.
+        The time of groups that trained in one batch is divided in proportion to their numbers of clients.
         """
         return sum(self._lane_seconds.get(number, 0.0) for number in numbers)
 
@@ -210,10 +215,10 @@ class LaneResults:
         self._lane_seconds |= {n: seconds * len(self._lanes[n].clients) / max(1, clients) for n in self._ready}
 
     def _train_next_lanes(self, first: int) -> dict[int, LaneResult | Exception]:
-        """Train the client group (lane) number `first`, joined with as many of the following ones as memory allows."""
+        """Train as many groups of clients (lanes) in one batch as memory allows, starting at index `first`."""
         lane = self._lanes[first]
         if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
-            return self._train_composite(first, lane.kernel)
+            return self._train_personalized_lanes(first, lane.kernel)
         numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_joinable_lanes(first)
         if len(numbers) < 2:
             return {first: lane.train_separately(lane.adjustments)}
@@ -221,7 +226,7 @@ class LaneResults:
         return dict(zip(numbers, results, strict=True))
 
     def _find_joinable_lanes(self, first: int) -> list[int]:
-        """Return the numbers of the consecutive client groups (lanes), from `first` on, that can train in one batch."""
+        """Return the indices of the next groups of clients (lanes) that can train in one batch, starting at `first`."""
         lane = self._lanes[first]
         size, rows, numbers = len(lane.params), 0, []
         max_clients = MAX_PENDING_UPDATE_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
@@ -234,8 +239,8 @@ class LaneResults:
             numbers.append(number)
         return numbers
 
-    def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
-        """Train the personalized client group (lane) number `first`, joined with later ones of the same method."""
+    def _train_personalized_lanes(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
+        """Train consecutive groups of clients (lanes) that use one personalization method, from index `first` on."""
         lead, lanes, rows = self._lanes[first], [], 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
@@ -485,7 +490,10 @@ class _JoinedSource:
 
 
 class _MultiLaneStepper:
-    """Takes local steps for several joined groups of clients (lanes). `lanes` gives the group of each sorted client."""
+    """Takes local training steps for several groups of clients (lanes) that were joined into one batch.
+
+    `lanes` holds the group index of each client, in the order of the batch.
+    """
 
     name = "stack"
 

@@ -95,8 +95,8 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         buffers.load(before)
         if written := find_changed_names(hash_frozen_tensors(module), frozen_hashes):
             raise ScenarioError(
-                f"model: {model_name} writes into {' and '.join(written)}, which other workers would not see; "
-                "store such state in a buffer (register_buffer), and update the buffer without `.data`"
+                f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
+                "the change; store such state in a buffer (register_buffer), and update the buffer without `.data`"
             )
         _reject_hidden_state(model_name, module, x, y, loss)
         buffers.load(before)
@@ -180,7 +180,7 @@ def _compute_checked_output(
     shape = f"model: {model_name} returns shape {tuple(output.shape)} for {len(x)} examples"
     if y.dim() == 1 and y.dtype == torch.int64 and output.shape != (len(x), outputs):
         advice = (
-            "; for regression on integers, set answers = 'numbers' in the loss"
+            "; for regression on integer targets, give your loss the attribute answers = 'numbers'"
             if loss.model_output_kind == "any"
             else ""
         )

@@ -155,7 +155,10 @@ class SequentialKernel:
         )
 
     def _load_optimizer_state(self, slots: Tensor, optimizer_state: npt.NDArray[np.float32] | None) -> Tensor | None:
-        """Fill `slots` with the stored optimizer states or with zeros, and return the stored step counts, if any."""
+        """Load the clients' stored optimizer states, such as momentum, into the tensor `slots`.
+
+        Without stored states, `slots` is set to zero. Return the stored step counts, or None if there are none.
+        """
         if optimizer_state is None or not self._optimizer.num_state_vectors:
             slots.zero_()
             return None

@@ -125,7 +125,9 @@ class MultiLaneCrossEntropy(CrossEntropy):
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
-    """Return the log-softmax of logits (classes, clients, batch) over the classes, with control over the rounding.
+    """Return the log-softmax over the classes, and let the caller choose how each example's result is rounded.
+
+    The logits `front` have the shape (classes, clients, batch).
 
     The examples in `remainder`, which are flat indices into (clients, batch), use PyTorch's scalar code. All others use
     its SIMD code, which may round differently.
@@ -145,7 +147,9 @@ def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
 
 
 def find_simd_remainder(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
-    """Return the flat indices of the examples at the end of each client group (lane) that do not fill a SIMD vector.
+    """Find the examples whose softmax PyTorch computes with scalar code, because they do not fill a SIMD vector.
+
+    Return them as flat indices into (clients, batch), for several groups of clients (lanes) in one batch.
 
     These are the last (clients * padded_size) mod `simd_width` examples of a lane, where `padded_size` is the batch
     size. `lanes` gives the lane of each client. A lane's clients must be in order, but need not be adjacent.
@@ -174,7 +178,10 @@ def detect_simd_width() -> int | None:
 
 
 def _is_correct_simd_width(width: int) -> bool:
-    """Test a SIMD width: return whether the softmax of joined groups of random logits equals that of each group."""
+    """Return whether PyTorch's softmax appears to process `width` floats per SIMD instruction.
+
+    The test joins groups of random logits, and checks that the result is bitwise identical to that of each group.
+    """
     generator = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
         if not _is_softmax_bitwise_equal(

@@ -113,7 +113,10 @@ class StackedParameters:
                 gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
 
     def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
-        """Return the optimizer's total step count: one number, or one per client if earlier rounds count too."""
+        """Return how many steps the optimizer has taken, including the current local step `number`.
+
+        If optimizer states are kept between rounds, the result has one count per client.
+        """
         return (
             number if self.earlier_steps is None else (self.earlier_steps + number).view(-1, *[1] * (weight.ndim - 1))
         )
@@ -153,7 +156,10 @@ def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]
 def split_optimizer_state(
     state: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
-    """Split the clients' flat optimizer states into state vectors (clients, slots, size) and step counts, if any."""
+    """Split each client's flat optimizer state into its vectors, such as momentum, and its step count.
+
+    The vectors have the shape (clients, slots, size). The step counts are None if the optimizer does not use them.
+    """
     vectors = state[:, : slots * size].reshape(len(state), slots, size)
     return vectors, state[:, -1].astype(np.float64) if state.shape[1] > slots * size else None
 

@@ -65,7 +65,10 @@ class StepSettings:
         return cls(work, optimizer, 1, 1, work.get_lr(1), heavy_ball, plain, alike, work.has_constant_lr)
 
     def for_round(self, round: int, adjustments: TrainingAdjustments = NO_ADJUSTMENTS) -> StepSettings:
-        """Return the optimizer settings for a round's first step, with the strategy's proximal term and rate factor."""
+        """Return the optimizer settings for the first local step of a round.
+
+        They include the strategy's changes, such as a proximal term or a factor on the learning rate.
+        """
         private = adjustments.private if adjustments.proximal_mu or self.work.proximal_mu else frozenset()
         special = adjustments.adaptive_lr is not None or bool(adjustments.frozen or private)
         if (

@@ -67,7 +67,10 @@ class TrainingLane:
         batches: str | None = None,
         on_step: StepHook | None = None,
     ) -> None:
-        """Train the clients' models, or only their shared or private part. The shared change is sent to the server."""
+        """Train the clients' models. The change of the shared parameters is sent to the server.
+
+        `only` restricts training to the "shared" or to the "private" parameters.
+        """
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
@@ -111,7 +114,7 @@ class TrainingLane:
             self._device.move_array(start.astype(np.float32, copy=False)),
             self._personal_buffers.shape[1],
         )
-        shift = self._compute_shift(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
+        shift = self._compute_proximal_offset(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
         result = self._run(
             TrainingPhase(
                 start=_append_buffers(
@@ -140,7 +143,7 @@ class TrainingLane:
         """
         result, segments = self._result, self._segments
         if result is None:
-            raise ValueError("the personalization method must call lane.train()")
+            raise ValueError("the `train` method of a personalization method must call lane.train() at least once")
         private = self._private[:, : segments.private.size] + segments.extract(result.deltas, "private")
         shared_buffers, personal_buffers = None, self._personal_buffers
         if result.buffers is not None:
@@ -154,7 +157,7 @@ class TrainingLane:
         shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, optimizer_state=None)
         return shared, {**self.state, PRIVATE_TENSORS: private, PERSONAL_BUFFERS: personal_buffers}
 
-    def _compute_shift(self, anchor: Rows, proximal_mu: float) -> Rows:
+    def _compute_proximal_offset(self, anchor: Rows, proximal_mu: float) -> Rows:
         """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor)."""
         # If all clients have the same anchor, one row serves them all and stays in the cache.
         rows = anchor[:1] if isinstance(anchor, np.ndarray) and anchor.ndim == 2 and not anchor.strides[0] else anchor

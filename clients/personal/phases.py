@@ -20,7 +20,10 @@ from fedsim.core.personal import with_training_length
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:
-    """Return the seed for the mini-batches of a named personalization phase. For None, return the run's own seed."""
+    """Return the seed for the mini-batches of one training phase of a personalization method.
+
+    Each name in `batches` gives a different seed. If `batches` is None, the result is the run's own seed.
+    """
     return (
         seed if batches is None else rng.derive_key(seed, f"personal.{batches}") >> 65
     )  # A scenario's seed has 63 bits.
@@ -52,7 +55,10 @@ class TrainingPhase:
     decay: float = 0.0
 
     def merge_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
-        """Combine this phase's settings with the strategy's training adjustments, for the clients in `rows`."""
+        """Combine this phase's settings with the strategy's changes to local training, such as a drift correction.
+
+        `rows` selects the clients.
+        """
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
             return TrainingAdjustments(
@@ -93,7 +99,10 @@ class PhaseTrainers:
         batcher: LaneBatcher,
         phase: TrainingPhase,
     ) -> LaneResult:
-        """Run one personalization phase for several groups of clients in one batch, with unchanged results."""
+        """Run one training phase of a personalization method for several groups of clients in one batch.
+
+        The results are the same as if each group trained separately.
+        """
         kernel, parts = self._get_trainer(phase).kernel, []
         for lane, adjustments, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]

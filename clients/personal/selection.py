@@ -35,7 +35,7 @@ def assign_tensor_roles(
     if method.private is None or not method.patterns_replace_default:
         selected |= frozenset(method.select_private(find_model_parts(module, layout)))
         if unknown := sorted(selected.difference(names), key=str):
-            text = f"select_private returned {unknown[0]!r}, but the model has {', '.join(names)}"
+            text = f"select_private returned {unknown[0]!r}, but the model's tensors are {', '.join(names)}"
             raise ScenarioError(f"personal.method: {text}")
     private = match_patterns(required, names, "model")
     if not method.freezes:

@@ -65,7 +65,9 @@ class PersonalStateLayout:
         for name in (*shapes, *parts):
             shape = getattr(parts.get(name), "shape", None)
             if name not in shapes:
-                raise ValueError(f"lane.state has the new entry {name!r}; return its initial value from `start`")
+                raise ValueError(
+                    f"lane.state has the unknown entry {name!r}; your `start` method must return its initial value"
+                )
             if shape != shapes[name]:
                 raise ValueError(f"lane.state[{name!r}] must be an array of shape {shapes[name]}, got {shape}")
         used = [name for name, (_, width) in shapes.items() if width] or [PRIVATE_TENSORS]

@@ -89,7 +89,10 @@ class PersonalTrainer(Trainer, CompositeKernel):
         self._default_adjustments = replace(NO_ADJUSTMENTS, private=self.segments.find_indices("private"))
 
     def with_memory(self, memory: Memory) -> PersonalTrainer:
-        """Return a copy of this trainer that reads the clients' personal states from `memory`. The model is shared."""
+        """Return a copy of this trainer that reads the clients' personal states from `memory`.
+
+        The copy uses the same `nn.Module` as this trainer.
+        """
         other = copy(self)
         other.memory = memory
         # A custom method may combine rows, so its results could depend on which lanes are joined.
@@ -150,7 +153,10 @@ class PersonalTrainer(Trainer, CompositeKernel):
         state = {name: self._prepare_for_method(parts[name]) for name in self._state_layout.method_vector_names}
         evaluated = self.method.get_evaluation_params(self._prepare_for_method(models[:, :size]), state)
         if getattr(evaluated, "shape", None) != (len(clients), size):
-            raise PluginError(f"{self.method.method}: `model` must return an array of shape {(len(clients), size)}")
+            raise PluginError(
+                f"{self.method.method}: `get_evaluation_params` must return an array of shape {(len(clients), size)}, "
+                "with one row per client"
+            )
         models[:, :size] = evaluated
         if parts[PERSONAL_BUFFERS].shape[1]:
             models[:, size : size + parts[PERSONAL_BUFFERS].shape[1]] = parts[PERSONAL_BUFFERS]
@@ -207,7 +213,10 @@ class PersonalTrainer(Trainer, CompositeKernel):
     def train_together(
         self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
     ) -> list[LaneResult]:
-        """Train several groups of clients with one call of the personalization method, with unchanged results."""
+        """Train several groups of clients (lanes) with one call of the personalization method.
+
+        The results are the same as if each group trained separately.
+        """
         trainers = [cast(PersonalTrainer, lane.kernel) for lane in lanes]
         states = np.concatenate(
             [trainer._read_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
@@ -242,9 +251,9 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return replace(result, personal_state=states)
 
     def _read_states(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        """Return each client's personal state, and a mask of those that have one stored.
+        """Return each client's personal state, and a mask of the clients that have a stored state.
 
-        Others get the initial state.
+        A client without a stored state gets the initial state.
         """
         positions, rows = self.memory.read(clients)
         seen = np.zeros(len(clients), bool)
@@ -278,7 +287,7 @@ class PersonalTrainer(Trainer, CompositeKernel):
         return self._assemble_models(shared, private)
 
     def _extend_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
-        """Extend a strategy's training adjustments from the shared parameters to the full model, with zero padding."""
+        """Pad a strategy's changes to local training, such as a drift correction, with zeros for unshared tensors."""
 
         def pad(rows: Rows) -> Rows:
             whole = np.zeros((*rows.shape[:-1], self.segments.full_layout.size), rows.dtype, like=rows)

@@ -14,7 +14,9 @@ from fedsim.core.codec import Codec, Row
 
 @dataclass(frozen=True, kw_only=True)
 class Log(Codec):
-    """Logarithmic quantization: send each entry's sign and rounded logarithm. One byte covers 4e-4 to 2600.
+    """Logarithmic quantization: send the sign of each entry and the rounded logarithm of its magnitude.
+
+    With 8 bits per entry, the magnitudes can range from 4e-4 to 2600.
 
     Zelikman et al., "Just one byte", arXiv 2306.10015. With s = 2^(bits - 5) and m = 2^(bits - 2) - 1, an entry x is
     sent as its sign and p = clip(round(s ln |x|), -m, m), and decoded as sign(x) exp(p / s). Zero has its own code.

@@ -13,10 +13,11 @@ from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, check_k_fits
 
 @dataclass(frozen=True, kw_only=True)
 class RandK(Codec):
-    """Random-k sparsification: keep k entries, sampled without replacement and scaled by d/k. The rest become 0.
+    """Random-k sparsification: keep k of the d entries at random, scale them by d/k, and set the others to zero.
 
-    The codec is unbiased, with omega = d/k - 1 (Stich, Cordonnier and Jaggi, NeurIPS 2018). With error feedback the
-    entries are not scaled, which gives a contraction of k/d. Each kept entry takes 8 bytes for its value and index.
+    The entries are sampled without replacement. The codec is unbiased, with the relative variance d/k - 1 (Stich,
+    Cordonnier and Jaggi, NeurIPS 2018). With error feedback the entries are not scaled, which gives the contraction
+    factor k/d. Each kept entry takes 8 bytes for its value and index.
     """
 
     codec: Literal["randk"] = "randk"
@@ -25,9 +26,9 @@ class RandK(Codec):
     """The number of entries to keep (an integer), or their fraction (a float), rounded to at least one entry."""
 
     def compress(self, vector: Row, generator: np.random.Generator) -> Row:
-        """Keep k random entries of the vector, multiplied by length / k so that the result is unbiased.
+        """Keep k random entries of the vector, and set the others to zero.
 
-        Zero the others.
+        The kept entries are multiplied by length / k, so that the result is unbiased.
         """
         size, num_kept = len(vector), count_kept_entries(self.k, len(vector))
         if num_kept >= size:

@@ -13,10 +13,12 @@ from fedsim.core.codec import VALUE_BYTES, Codec, Row
 
 @dataclass(frozen=True, kw_only=True)
 class Sign(Codec):
-    """Scaled sign compression: C(x) = |x|_1/d sign(x), with sign(0) = 1.
+    """Scaled sign compression: replace each entry with its sign times the mean absolute value of all entries.
 
-    Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019. The contraction is at least 1/d. A vector takes one
-    bit per entry plus 4 bytes for the scale.
+    For a vector x of length d, the result is |x|_1/d sign(x), with sign(0) = 1.
+
+    Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019. The contraction factor is at least 1/d. A vector
+    takes one bit per entry plus 4 bytes for the scale.
 
     >>> Sign().compress(np.array([1.0, -3.0, 0.5, -1.5]), np.random.default_rng(0)).tolist()
     [1.5, -1.5, 1.5, -1.5]
@@ -31,7 +33,7 @@ class Sign(Codec):
         return compressed
 
     def count_bytes(self, size: int) -> int:
-        """Return 4 bytes for the scale plus one bit per entry."""
+        """Return the compressed size: 4 bytes for the scale, plus one bit per entry."""
         return VALUE_BYTES + ceil(size / 8)
 
     def get_contraction_factor(self, size: int) -> float:

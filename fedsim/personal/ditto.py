@@ -40,14 +40,14 @@ class Ditto(PersonalMethod):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject setting both `epochs` and `steps`."""
         if self.epochs is not None and self.steps is not None:
-            yield "steps", "give epochs or steps, not both"
+            yield "steps", "set either `epochs` or `steps` for Ditto's personal model, not both"
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
         """Initialize the client's personal model to the run's initial model."""
         return {"v": params}
 
     def train(self, lane: PersonalLane) -> None:
-        """Train the personal model, regularized toward the received model. Then train the received model."""
+        """Train the personal model, regularized toward the global model. Then train the global model as usual."""
         lane.state["v"] = lane.train_copy(
             lane.state["v"], anchor=lane.params, proximal_mu=self.proximal_mu, epochs=self.epochs, steps=self.steps
         )

@@ -37,7 +37,7 @@ class FedRep(PersonalMethod):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject setting both `head_epochs` and `head_steps`."""
         if self.head_epochs is not None and self.head_steps is not None:
-            yield "head_steps", "give head_epochs or head_steps, not both"
+            yield "head_steps", "set either `head_epochs` or `head_steps`, not both"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
         """Return the head's tensors, which stay with each client."""

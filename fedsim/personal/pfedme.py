@@ -29,7 +29,10 @@ from fedsim.core.personal import PersonalLane, PersonalMethod
 
 @dataclass(frozen=True, kw_only=True)
 class PFedMe(PersonalMethod):
-    """pFedMe: the global model follows personal models that are regularized toward it (T. Dinh et al. 2020)."""
+    """pFedMe: each client fits a personal model near the global model (T. Dinh et al. 2020).
+
+    The client then moves its copy of the global model toward the personal model.
+    """
 
     method: Literal["pfedme"] = "pfedme"
     proximal_mu: Annotated[float, Gt(0)] = 15.0

@@ -12,7 +12,12 @@ GUARDED_METHODS = ("find_problems", "select_private", "start")
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's personalization class, and return its config class for `personal: {method: ...}`."""
-    cls = check_subclass(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
+    cls = check_subclass(
+        extension_point,
+        plugin_ref,
+        PersonalMethod,
+        "a personalization method must implement all of its abstract methods",
+    )
     return build_plugin_config(extension_point, plugin_ref, "method", cls, wrapped_methods=GUARDED_METHODS)
 
 
