@@ -1,4 +1,4 @@
-"""ACE: at every arrival, step by the mean of all clients' latest updates.
+"""ACE: whenever a client's update arrives, move the model by the mean of all clients' latest updates.
 
 ACE stands for all-client engagement. Let h_i be client i's latest update, at first 0, and S the buffer of arriving
 updates delta_i. The server's update v is:
@@ -27,7 +27,7 @@ from fedsim.strategies.mifa import MIFA
 
 @dataclass(frozen=True, kw_only=True)
 class ACE(MIFA):
-    """ACE: at every asynchronous arrival, step by the mean of all clients' latest updates.
+    """ACE: whenever an asynchronous update arrives, move the model by the mean of all clients' latest updates.
 
     >>> import numpy as np
     >>> from fedsim.core import Cohort, Population

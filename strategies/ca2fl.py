@@ -1,4 +1,4 @@
-"""CA2FL: correct a buffer of updates with every client's cached update.
+"""CA2FL: buffered asynchronous training that corrects the new updates with every client's cached last update.
 
 Wang et al., "Tackling the data heterogeneity in asynchronous federated learning with cached update calibration", ICLR
 2024. With S the buffer, h_i a client's latest update (at first 0) and H the mean of the h_i before this step:
@@ -30,7 +30,10 @@ from fedsim.strategies.inverse_probability import check_uniform_weights
 
 @dataclass(frozen=True)
 class CA2FLState:
-    """CA2FL's server state: the mean of all clients' cached updates, and which clients have delivered, if needed."""
+    """CA2FL's server state: the mean of all clients' cached updates.
+
+    With `mean_over: seen`, the state also records which clients have sent an update so far.
+    """
 
     mean: Vector
     seen: npt.NDArray[np.bool_] | None
@@ -67,12 +70,15 @@ class CA2FL(Rule[CA2FLState]):
         return CA2FLState(np.zeros(len(params)), seen, population)
 
     def ask(self, state: CA2FLState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the sum of new minus cached updates twice: exact for the step, and as stored for the running mean."""
+        """Request the sum of the differences between each client's new update and its cached update.
+
+        The model update uses the exact sum. The running mean uses a second sum, rounded like the cached updates.
+        """
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: CA2FLState, cohort: Cohort, sums: Sums) -> tuple[CA2FLState, Vector | None]:
-        """Return the mean of all cached updates plus the buffer's mean of new minus cached updates."""
+        """Return the mean of all cached updates, plus the mean difference between new and cached updates."""
         count, cached, seen = state.population.num_clients, state.mean, state.seen
         if seen is not None:
             cached = cached * (count / max(1, int(seen.sum())))

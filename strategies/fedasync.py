@@ -51,7 +51,10 @@ class FedAsync(Rule[Population]):
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the updates and, if any is stale, of each start model minus the current one."""
+        """Request the weighted sum of the arriving updates.
+
+        If any update is stale, also request the weighted sum of (client's starting model - current global model).
+        """
         shares = state.weights[cohort.clients] * self.mixing * self.staleness.compute(cohort.staleness)
         return {"update": LinearSum(shares)} | (
             {"lag": LinearSum(shares, of=MODEL_LAG)} if cohort.staleness.any() else {}

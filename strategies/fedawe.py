@@ -70,7 +70,10 @@ class FedAWE(ClientModelRule):
         )
 
     def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
-        """With `output: mean`, send the difference between the participants' average and the mean of all models."""
+        """Send the offset that participants add to the global model to get the last participants' average.
+
+        The offset is needed only with `output: mean`, where the global model is the mean of all clients' models.
+        """
         return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 
     def get_server_lr(self, round: int) -> float:
@@ -78,12 +81,19 @@ class FedAWE(ClientModelRule):
         return 1.0
 
     def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request two weighted sums: each client's model minus the server's, and its update times its rounds away."""
+        """Request the weighted sums of the participants' scaled updates and of their offsets from the global model.
+
+        Each update is multiplied by the number of rounds since its client last participated. A client's offset is its
+        own model minus the global model.
+        """
         weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 
     def step(self, state: ClientModelState, cohort: Cohort, sums: Sums) -> tuple[ClientModelState, Vector | None]:
-        """Return the step from the global model to the participants' average, or to the new mean of all clients."""
+        """Return the update that moves the global model to the average of the participants' new models.
+
+        With `output: mean`, the update moves it to the mean of all clients' models instead.
+        """
         weight = float(state.population.weights[cohort.clients].sum())
         if weight == 0.0:
             return state.record_participants(cohort), None

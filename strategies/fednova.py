@@ -76,7 +76,7 @@ class FedNova(Rule[Population]):
 
 
 def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
-    """Return each participant's FedNova normalizer and effective number of steps, relative to the largest client.
+    """Return each participant's FedNova normalizer and effective number of local steps, on a common scale.
 
     Both are divided by the normalizer for the largest number of steps. This divisor cancels in the update, and makes
     the factors exactly 1 if all clients take the same number of steps.

@@ -41,7 +41,7 @@ class FedPBC(ClientModelRule):
     name: Literal["fedpbc"] = "fedpbc"
 
     def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of each participant's own model minus the server's, and of its update."""
+        """Request two weighted sums over the participants: their updates, and (own model - global model)."""
         weights = state.population.weights[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "update": LinearSum(weights)}
 

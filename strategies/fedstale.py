@@ -154,11 +154,17 @@ class FedStale(Rule[FedStaleState]):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def get_option_needing_independence(self) -> str | None:
-        """Return "beta" for `beta: auto`, which assumes independent participation, unless probabilities are listed."""
+        """Return "beta" if it is `auto`, because that estimate assumes that clients take part independently.
+
+        Return None for any other beta, or if the scenario lists the participation probabilities.
+        """
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     def is_unbiased(self) -> bool:
-        """Return True unless beta is `auto`, the probabilities are listed or estimated, or empty rounds are skipped."""
+        """Return whether the expected update equals the update under full participation.
+
+        This requires `probabilities: known`, `on_empty: apply`, and a beta other than `auto`.
+        """
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
     def needs_probabilities(self) -> bool:
@@ -188,7 +194,10 @@ class FedStale(Rule[FedStaleState]):
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Request the weighted sum of new minus beta times stored updates, and the sums that keep the state current."""
+        """Request the weighted sum of (new update - beta * stored update) over the participants.
+
+        Further sums update the mean of the stored updates and, if beta is estimated, that estimate.
+        """
         weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_factors()))
         scaled = weights * factors  # a_i / p_i
         if state.betas is not None:

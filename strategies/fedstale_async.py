@@ -104,7 +104,8 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         """Return the initial state, in which no client's update has arrived yet."""
         count = population.num_clients
         if isinstance(self.probabilities, tuple) and len(self.probabilities) != count:
-            raise ScenarioError(f"strategy.probabilities: has {len(self.probabilities)} entries for {count} clients")
+            text = f"has {len(self.probabilities)} entries for {count} clients; list one probability per client"
+            raise ScenarioError(f"strategy.probabilities: {text}")
         integers, numbers = np.zeros(count, np.int64), np.zeros(count)
         return ArrivalHistory(integers, integers, numbers, integers, numbers, integers, population)
 

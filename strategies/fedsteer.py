@@ -67,7 +67,7 @@ class FedSteerState:
 
 @dataclass(frozen=True, kw_only=True)
 class FedSteer(Rule[FedSteerState]):
-    """FedSteer: project updates onto those of k core clients, and reuse the coefficients (Zhang et al. 2026).
+    """FedSteer: estimate absent clients' updates from the updates of a few "core" clients (Zhang et al. 2026).
 
     >>> rule = FedSteer(core=(0,), refit="after")
     >>> state = rule.start(np.zeros(2, np.float32), Population(np.ones(2), np.full(2, 0.5), np.array([1.0, 0.5])))

@@ -87,14 +87,20 @@ class FedVARP(Rule[FedStaleState]):
         return FedStaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
-        """Request the sum of new minus stored updates twice: exact for the step, and as stored for the running mean."""
+        """Request the sum of the differences between each participant's new update and its stored update.
+
+        The model update uses the exact sum. The running mean uses a second sum, rounded like the stored updates.
+        """
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        """Add the participants' mean of new minus stored updates to the mean of all stored updates, then update it."""
+        """Return the mean of all stored updates, plus the mean difference between new and stored updates.
+
+        The state's mean of the stored updates is then brought up to date.
+        """
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.step(state, cohort, sums)
         if len(cohort) == 0:

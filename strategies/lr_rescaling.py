@@ -19,7 +19,9 @@ Rates = Callable[[int], float]
 
 
 def compute_rate_ratio(now: float, before: float) -> float:
-    """Return the factor now / before that rescales an update to a new learning rate. It is 0 if only `before` is 0.
+    """Return the ratio of the learning rates `now` and `before`, which rescales a stored update.
+
+    If `before` is 0, the result is 0, or 1 if `now` is 0 too.
 
     >>> compute_rate_ratio(0.05, 0.1)
     0.5

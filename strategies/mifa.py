@@ -74,7 +74,7 @@ class MIFA(Rule[MifaState]):
         return seen
 
     def ask(self, state: MifaState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the participants' new minus stored updates, by which their mean changes."""
+        """Request the change in the mean of the stored updates: the weighted sum of (new update - stored update)."""
         weights = state.population.weights[cohort.clients]
         # H must sum the memories as they are stored, after rounding.
         return {"innovation": LinearSum(weights, -weights, stored=True)}

@@ -1,4 +1,6 @@
-"""MimiC: correct each update by the difference between the server's and the client's update when it last participated.
+"""MimiC: correct each client's update so that it mimics the server's update, to compensate for client dropout.
+
+The correction is the server's update minus the client's update, both from the client's last participation.
 
 Sun, Mao and Zhang, "MimiC: combating client dropouts in federated learning by mimicking central updates", IEEE
 Transactions on Mobile Computing 2024, arXiv 2306.12212, Algorithm 1, and the authors' public code. Let h_i be the last
@@ -79,7 +81,7 @@ class MimiC(Rule[MimicState]):
         return MimicState(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
 
     def ask(self, state: MimicState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the sum of the participants' fresh minus stored updates."""
+        """Request the sum of the differences between each participant's new update and its stored update."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones)}
 

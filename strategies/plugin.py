@@ -69,7 +69,8 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
                 raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
             if isinstance(request, ClientRows) and self.linear:
                 raise _build_error(
-                    plugin_ref, f"ask: {name!r} requests individual rows; set linear = False on the class"
+                    plugin_ref,
+                    f"ask: {name!r} requests individual client updates (ClientRows); set linear = False on the class",
                 )
             for coefficients in (
                 request.coefficients if request.over == "cohort" and not isinstance(request, Dot) else ()

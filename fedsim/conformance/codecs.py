@@ -71,7 +71,11 @@ def check_lossless(codec: Codec) -> Verdict:
 
 @dataclass(frozen=True)
 class _DrawStatistics:
-    """A random codec's largest bias in standard errors, and its mean relative squared error with standard error."""
+    """The bias and the error of a random codec, estimated by compressing one vector many times.
+
+    `bias` is the largest bias of any entry, measured in standard errors. `squared_error` is the mean relative squared
+    error, and `standard_error` is the standard error of that mean.
+    """
 
     bias: float
     squared_error: float
@@ -89,7 +93,10 @@ def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
 
 @named_check("Unbiased")
 def check_unbiased(codec: Codec) -> Verdict:
-    """Check that a codec that claims to be unbiased is so, within 5 standard errors over 4,000 draws."""
+    """Check that the mean output of a codec equals its input, if the codec claims to be unbiased.
+
+    The mean is over 4,000 draws, and may differ from the input by 5 standard errors.
+    """
     if not codec.unbiased:
         return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
     worst = max(_measure_draws(codec, vector).bias for vector in _build_test_vectors())

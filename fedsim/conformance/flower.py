@@ -99,7 +99,10 @@ def _build_replies(messages: Iterable[Message]) -> list[Message]:
 def _run_rounds(
     create_strategy: StrategyFactory, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0
 ) -> list[Any]:
-    """Run a Flower strategy, and return its aggregated arrays (or None) per round. No client replies in `empty`."""
+    """Run a Flower strategy, and return each round's aggregated arrays, or None for a round without a result.
+
+    `empty` is the number of a round in which no client replies.
+    """
     with _isolate_global_state():
         strategy, params, records = create_strategy(), np.zeros(5), []
         for round in range(1, ROUNDS + 1):

@@ -1,4 +1,4 @@
-"""Checks that a rule's requested sums can be split across workers, and that its update is linear and unbiased."""
+"""Checks that an aggregation rule's sums can be split across workers, and that its update is linear and unbiased."""
 
 from __future__ import annotations
 

@@ -101,7 +101,10 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """Whether the inner rule uses stored updates as sent, or rescales them to the learning rate."""
+        """How stored updates are used: as sent (`update`), or rescaled to the current learning rate (`gradient`).
+
+        The aggregation rule under `inner:` decides this.
+        """
         return self.rule.memory_of
 
     @property

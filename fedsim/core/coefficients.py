@@ -68,7 +68,10 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
 
 
 def _sum_unit_vectors(request: SumRequest, cohort: Cohort, width: int) -> Vector:
-    """Evaluate a requested sum on unit vectors: first the participants' deltas, then all clients' stored updates."""
+    """Return the coefficient that a requested sum gives to each client's update.
+
+    The result lists the participants' new updates first, and then the stored updates of all clients.
+    """
     if isinstance(request, Dot):
         return np.zeros(1)  # in a linear rule, a dot product affects only the next state
     if isinstance(request, ClientDots):
@@ -110,7 +113,7 @@ def replace_array(state: T, old: Vector, new: Vector) -> T:
 
 
 def _replace_array(value: Any, old: Vector, new: Vector) -> Any:
-    """Return `value` with the array replaced, or None if it does not contain the array."""
+    """Return a copy of a nested value with the array `old` replaced by `new`, or None if it does not contain `old`."""
     if value is old:
         return new
     if isinstance(value, RunConstant):

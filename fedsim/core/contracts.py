@@ -233,7 +233,10 @@ class PeerRule(Strategy):
 
 @dataclass(frozen=True)
 class CorrectionContext:
-    """The aggregation rule and the scenario sections that a drift correction checks for unsupported settings."""
+    """The settings that a drift correction inspects to decide whether it supports a scenario.
+
+    These are the aggregation rule and the sections `client:`, `participation:` and `memory:`.
+    """
 
     rule: Rule
     client: LocalTrainingConfig

@@ -220,7 +220,7 @@ class LocalTrainingConfig:
         return next((key for key, default in keys.items() if getattr(self, key) != default), None)
 
     def count_steps(self, counts: Counts) -> Counts:
-        """Return how many local steps clients with `counts` (C,) examples take in a round.
+        """Return each client's number of local steps per round, given its number of examples in `counts`.
 
         >>> LocalTrainingConfig(batch_size=4, drop_last=True).count_steps(np.array([3, 4, 7, 8])).tolist()
         [1, 1, 1, 2]

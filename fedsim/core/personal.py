@@ -63,7 +63,10 @@ class PersonalLane(Protocol):
 
     @property
     def params(self) -> Rows:
-        """The clients' current parameters (C, d), read-only. They start as the global model plus private tensors."""
+        """The clients' current parameters (C, d), read-only.
+
+        Before training, each row is the global model together with that client's private tensors.
+        """
 
     def train(
         self,
@@ -173,7 +176,7 @@ class PersonalMethod:
 
 
 def with_training_length(work: LocalTrainingConfig, epochs: int | None, steps: int | None) -> LocalTrainingConfig:
-    """Return a copy of the training settings `work` with the given `epochs` or `steps`, if either is set.
+    """Return the local training settings with a different number of epochs or steps, if either is given.
 
     >>> with_training_length(LocalTrainingConfig(local_steps=5), 2, None).epochs
     2

@@ -43,7 +43,9 @@ def derive_key(seed: int, purpose: str, *numbers: int) -> int:
 
 
 def derive_round_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
-    """Return the random key for one round, or an array (2, C, 1) of keys for C clients in different rounds.
+    """Return the key that seeds the random draws of a round.
+
+    If `rounds` is an array with one round for each of C clients, return their keys as an array (2, C, 1).
 
     >>> rows = np.arange(2)[:, None]
     >>> keys = derive_round_keys(1, "a", np.array([3, 4]))
@@ -77,7 +79,10 @@ def create_generator(seed: int, purpose: str, *numbers: int) -> np.random.Genera
 
 
 class _PhiloxKey(ISeedSequence):
-    """Passes a key to Philox. With `key=`, Philox would first read entropy from the system and then discard it."""
+    """A seed sequence that gives NumPy's Philox generator a fixed key.
+
+    It avoids `Philox(key=...)`, which first reads entropy from the operating system and then discards it.
+    """
 
     def __init__(self, key: int) -> None:
         self.key = key
@@ -178,7 +183,10 @@ class BernoulliThresholds:
 
     @classmethod
     def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
-        """Convert probabilities in [0, 1] to thresholds. p = 1 becomes whole = 2**32 - 1 and rest = 1."""
+        """Convert probabilities in [0, 1] to 32-bit integer thresholds and their fractional remainders.
+
+        A probability of 1 becomes whole = 2**32 - 1 and rest = 1.
+        """
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)
         return cls(whole.astype(np.uint32), scaled - whole)

@@ -15,7 +15,10 @@ Role = Literal["shared", "private", "frozen"]
 
 
 class _RoleRange(NamedTuple):
-    """A run of adjacent entries with the same role: its slice of the full model, and of the vector for that role."""
+    """A range of adjacent model entries that are all shared, all private or all frozen.
+
+    `whole` is its position in the full model vector. `part` is its position among the entries with the same role.
+    """
 
     whole: slice
     part: slice

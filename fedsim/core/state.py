@@ -36,7 +36,7 @@ class UnsavableError(TypeError):
 
 
 class VariableSizeState(ABC):
-    """Base class of state dataclasses whose number of nested dataclasses can change during a run."""
+    """Base class of checkpointed states whose structure can change in a run, such as their number of clusters."""
 
     @abstractmethod
     def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:

@@ -88,9 +88,9 @@ class _Request:
         return self
 
     def get_uniform_weight(self, *, coarse: bool) -> float | None:
-        """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None.
+        """Return the nonzero weight that this sum gives to every participant's update, if all weights are equal.
 
-        `coarse` is True if stored updates are rounded to less than float32.
+        Return None for any other request. `coarse` is True if stored updates have less precision than float32.
         """
         return None
 
@@ -197,7 +197,10 @@ class LinearSum(_Request):
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
     def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
-        """Return whether another request gives the same sum. `coarse` is True if stored updates are rounded."""
+        """Return whether another request gives the same sum, so that the sum needs to be computed only once.
+
+        `coarse` is True if stored updates have less precision than float32.
+        """
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
         if (coarse or self.of != DELTA) and self.stored != other.stored:  # float32 stores an update exactly.
@@ -206,7 +209,10 @@ class LinearSum(_Request):
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
     def get_uniform_weight(self, *, coarse: bool) -> float | None:
-        """Return w if the request equals w times the plain sum of the participants' updates, with w != 0; else None."""
+        """Return the nonzero weight that this sum gives to every participant's update, if all weights are equal.
+
+        Return None if the weights differ, or if the sum uses anything other than the exact new updates.
+        """
         is_plain_sum = (
             self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
         )
@@ -228,11 +234,17 @@ class LinearSum(_Request):
         return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
     def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
-        """Add the stored vectors `rows` of absent clients to a running sum. `places` index their coefficients."""
+        """Add the weighted stored vectors of absent clients to a running sum.
+
+        `rows` holds the vectors, and `places` the indices of their coefficients.
+        """
         return total if self.stale is None else add_rows(total, self.stale[places], rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the sum in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
+        """Compute the whole sum directly, without splitting it into batches or across workers.
+
+        `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
+        """
         if (
             self.of.startswith(ROUNDING_ERROR_PREFIX) or self.of == MODEL_LAG
         ):  # Here nothing is rounded, and all start from one model.
@@ -299,7 +311,10 @@ class _InnerProducts(_Request):
         return np.array_equal(self.weights, other.weights)
 
     def _compute_batch_products(self, batch: BatchContribution) -> tuple[_Ids, Vector]:
-        """Return the positions (k,) of the batch's clients that have both vectors, and their inner products (k,)."""
+        """Compute the requested inner product for each client in a batch. Return (batch positions, products).
+
+        If the product uses the stored update, clients that have none are left out.
+        """
         deltas = stored = batch.vectors[DELTA]
         positions = np.arange(len(deltas))
         if self.reads_stored_updates:
@@ -348,7 +363,10 @@ class Dot(_InnerProducts):
         return total
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the sum in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
+        """Compute the sum of inner products directly, without splitting it into batches or across workers.
+
+        `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
+        """
         return np.array([self.weights @ self._compute_products(clients, vectors, memories)])
 
 
@@ -449,7 +467,10 @@ class ClientDots(_PerClientRequest, _InnerProducts):
         return self._append_rows(total, terms.clients, rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute all rows in one step from the participants' `vectors` (|S|, d) and all stored `memories` (N, d)."""
+        """Compute each participant's inner product directly, without splitting the clients into batches.
+
+        `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
+        """
         return (self.weights * self._compute_products(clients, vectors, memories))[:, None]
 
 
@@ -518,9 +539,10 @@ def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> N
 
 
 def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
-    """Add sum_i coefficients_i rows_i, of shapes (C,) and (C, d), to `total` in place. None is the empty total.
+    """Add the sum of `rows` (C, d), weighted by `coefficients` (C,), to `total` in place, and return the total.
 
-    The sum is computed in float64 on the device of `rows`. An empty total takes no memory, and most sums have one term.
+    The sum is computed in float64 on the device of `rows`. A `total` of None counts as zero. This saves allocating a
+    zero vector, since most sums need only one call.
 
     >>> add_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])

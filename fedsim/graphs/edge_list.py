@@ -50,7 +50,10 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
 
 
 def _read_rows(path: Path) -> list[Record]:
-    """Return the data rows of an edge list, without titles and header: two ids each, and a weight if there is one."""
+    """Return the rows of an edge list file, without its title lines and header.
+
+    Each row has two client ids, followed by a weight if the file has one.
+    """
     sheets = [
         [(line, fields) for line, cells in candidate.records() if (fields := _split_fields(cells))]
         for candidate in list_parse_candidates(path, Dialect(delimiter=ANY_DELIMITER))
@@ -76,7 +79,7 @@ def _split_fields(cells: list[str]) -> list[str]:
 
 
 def _read_named_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
-    """Read an edge list by its column names, such as `source` and `target`. Return [] if they are not columns."""
+    """Read the edges from two named columns, such as `source` and `target`. Return [] if a column is missing."""
     cells = read_cells(path, ends)
     source, target, weight = (find_matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
     if not (source and target):

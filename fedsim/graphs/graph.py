@@ -98,7 +98,10 @@ class Topology(ABC):
 
     @abstractmethod
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
-        """Build the graph. `key` is a random seed, or the round for a topology with `has_disconnected_rounds`."""
+        """Build the communication graph over all clients.
+
+        `key` is a random seed. If the topology sets `has_disconnected_rounds`, `key` is the round number instead.
+        """
 
     def find_problems(self) -> Problems:
         """Yield (key, message) for invalid or conflicting options."""
@@ -127,7 +130,10 @@ class Topology(ABC):
 def _draw_graph(
     topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
 ) -> Graph:
-    """Draw graphs until one is connected. `input_hash` makes the cache miss when an edge list file changes."""
+    """Build a topology's graph, and redraw a random graph until it is connected. The result is cached.
+
+    `input_hash` is only a cache key, so that a changed edge list file is read again.
+    """
     world = EnvironmentInfo(seed, num_clients, folder=folder)
     if topology.has_disconnected_rounds:
         return topology.draw(world, number)

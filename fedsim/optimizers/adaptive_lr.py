@@ -65,7 +65,10 @@ class AdaptiveLrScheduler:
         return self._rates / self._first_factor  # the round's learning rate already includes the first factor
 
     def update_factors(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
-        """Update the multiplicative learning rate factors after a local step from `before` to `weights`."""
+        """Update each client's learning rate factor after a local step, if the multiplicative rule is selected.
+
+        `before` holds the parameters before the step, and `weights` the parameters after it.
+        """
         import torch
 
         if not isinstance(self._settings, MultiplicativeLrSettings):
@@ -86,12 +89,15 @@ class AdaptiveLrScheduler:
 
 
 def flatten_to_rows(stacked: Tensor) -> Tensor:
-    """Flatten the tensors of A clients from (A, *shape) to (A, n). The shape may be empty."""
+    """Flatten a tensor whose first axis is the client into a matrix with one row per client."""
     return stacked.flatten(1) if stacked.ndim > 1 else stacked.unsqueeze(1)
 
 
 def scale_steps(before: Sequence[Tensor], weights: Sequence[Tensor], factor: Tensor) -> None:
-    """Scale the step that each client took from `before` to `weights` by that client's `factor`, in place."""
+    """Multiply each client's last optimizer step by that client's `factor`, by changing `weights` in place.
+
+    `before` holds the parameters before the step, and `weights` the parameters after it.
+    """
     for old, new in zip(before, weights, strict=True):
         column = factor.to(new.dtype).view(-1, *[1] * (new.ndim - 1))
         new.sub_(old).mul_(column).add_(old)

@@ -146,7 +146,10 @@ def _hash_items(hasher: Any, dataset: Any) -> bool:
 
 
 def _try_append_pair(pairs: CachedItems, item: Any) -> bool:
-    """Cache a dataset item if it is a (features, target) pair shaped like the earlier ones. Return whether it is."""
+    """Try to add a dataset item to the cache, and return whether it was added.
+
+    The item must be a (features, target) pair with the same shapes as the earlier items.
+    """
     if not isinstance(item, tuple | list) or len(item) != 2:
         return False
     features, target = item

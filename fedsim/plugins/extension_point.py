@@ -300,10 +300,10 @@ def _identity(value: Any) -> Any:
 def read_plugin_options(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, *, without: Collection[str] = (), target: Any = None
 ) -> tuple[tuple[PluginOption, ...], frozenset[str]]:
-    """Return the scenario options of a plugin class or function, and which names of `without` it accepts.
+    """Return the parameters of a plugin class or function that a scenario can set as options.
 
     The options are the fields of a dataclass, or else the parameters of the signature. `without` lists the parameters
-    that fedsim supplies itself.
+    that fedsim supplies itself. The second return value says which of these the plugin accepts.
 
     - A parameter without an annotation, or with a type that YAML cannot express, accepts any plain value.
     - `**kwargs` accepts any key.

@@ -53,7 +53,7 @@ def _resolve_relative_name(name: str, package: str) -> str:
 
 
 def _find_dynamic_import(call: ast.Call) -> str:
-    """Return the name that a call to `import_module`, `iter_modules` or the like imports; empty for other calls."""
+    """Return the module name that a call such as `import_module(...)` imports, or "" if the call imports nothing."""
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     if function in LISTING_FUNCTIONS and arguments:
@@ -67,7 +67,9 @@ def _find_dynamic_import(call: ast.Call) -> str:
 
 
 def _evaluate_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
-    """Return the start of a string expression that is known without running it, and whether that is all of it.
+    """Evaluate as much of a string expression as is known without running it.
+
+    Return the known prefix, and whether that prefix is the whole string.
 
     The module's own name is left out: `__name__ + ".small"` gives the relative name `.small`.
     """

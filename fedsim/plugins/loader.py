@@ -178,7 +178,7 @@ class _LocalImportlib(ModuleType):
 
 
 def _resolve_local_name(root: str, beside: str, top_name: str) -> str | None:
-    """Return the full module name for a bare name in a user folder, or None if the folder has no such module."""
+    """Return the full name of the user's module that `import <top_name>` refers to, or None if there is none."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
         dotted = folder.resolve_bare_name(top_name)
@@ -206,7 +206,10 @@ class ModuleFolder:
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
     def has_module(self, top_name: str) -> bool:
-        """Return whether this folder has a top-level module of this name. Installed packages hide plain subfolders."""
+        """Return whether this folder has a top-level module of this name.
+
+        A subfolder without `__init__.py` does not count if an installed package has the same name.
+        """
         if top_name == "fedsim":  # a user's folder with this name must not hide fedsim itself
             return False
         return self._contains_module(top_name, top_name)
@@ -230,7 +233,10 @@ class ModuleFolder:
         return top_name if self.has_module(top_name) else None
 
     def find_file(self, dotted: str) -> str | None:
-        """Return the file of a module: `a.b` is a/b.py or a/b/__init__.py; a bare folder has none."""
+        """Return the file that defines a module, such as a/b.py or a/b/__init__.py for `a.b`, or None.
+
+        A folder without `__init__.py` has no such file.
+        """
         base = os.path.join(self.path, *dotted.split("."))
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
@@ -297,7 +303,10 @@ class ModuleFolder:
         ]
 
     def is_script(self, dotted: str) -> bool:
-        """Return whether a module or its imports use `import sibling` in a package, which works only in a script."""
+        """Return whether a module inside a package must be loaded like a script for its imports to work.
+
+        That is the case if it, or a module that it imports, imports a file next to it as `import sibling`.
+        """
         sources = self.collect_sources(dotted)
         bare = {name.partition(".")[0] for source in sources.values() for name in find_imports(source.text, "")}
         return any(self.resolve_bare_name(top_name) not in (top_name, None) for top_name in bare if top_name)
@@ -355,7 +364,10 @@ _current: dict[str, ModuleFolder] = {}
 
 
 def open_folder(path: str, beside: str = "") -> ModuleFolder:
-    """Return the object that imports user modules from a folder, or a new one if an imported file has changed."""
+    """Return the cached `ModuleFolder` that imports user code from a folder.
+
+    A new one is created on first use, and whenever an imported file has changed.
+    """
     path = os.path.abspath(path)
     key = f"{path}:{beside}" if beside else path
     folder = _current.get(key)

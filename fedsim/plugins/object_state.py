@@ -62,7 +62,9 @@ def hash_module_variables(owner: Any) -> dict[str, bytes]:
 
 
 def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield (file name, variables) for the file that defines an object's class or a function, and for its imports.
+    """Yield (file name, global variables) for each of the user's files that an object or a function depends on.
+
+    These are the file that defines the function or the object's class, and the files that it imports.
 
     Only the user's own files count. Class attributes count as variables.
     """

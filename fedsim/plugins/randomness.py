@@ -75,7 +75,7 @@ def restoring_global_generators() -> Iterator[None]:
 
 @contextmanager
 def seeding_global_generators(*key: int) -> Iterator[None]:
-    """Seed the global random generators from some integers inside this block, and restore them afterward."""
+    """Seed the global random generators with the integers `key` inside this block, and restore them afterward."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
     with restoring_global_generators():
         seed_generators(number)
@@ -143,7 +143,10 @@ def _guard_entropy_source(get_entropy: Any, what: str) -> Any:
 
 
 def _is_unseeded_user_code(frame: FrameType) -> bool:
-    """Return whether a frame is user code that gave no seed. NumPy's Philox gets entropy even when given a key."""
+    """Return whether a stack frame that asks for system entropy is user code that gave no seed.
+
+    A call with `key` counts as seeded, because NumPy's Philox reads entropy even when it is given a key.
+    """
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back
     file = frame.f_code.co_filename

@@ -55,7 +55,7 @@ def _compile_source(text: bytes) -> CodeType | None:
 
 
 def _read_cached_code(module: ModuleType, written: int, size: int) -> CodeType | None:
-    """Return the code in `__pycache__` from the module's import, if the file has changed since.
+    """Return the bytecode that a module had before its file was edited, by reading it from `__pycache__`.
 
     Return None if the file's time and size are unchanged, or if Python may not have written the cache.
     """

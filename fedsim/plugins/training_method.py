@@ -18,7 +18,10 @@ from fedsim.plugins.reference import PluginRef
 
 
 def find_optional_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
-    """Return which of `shared` and `client` a user's `train` method accepts. `unbound` means that it has `self`."""
+    """Return which of the optional parameters `shared` and `client` a user's `train` method accepts.
+
+    Set `unbound` if the method's signature still includes `self`.
+    """
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]
     further = names[len(TRAIN_ARGUMENTS) + unbound :]

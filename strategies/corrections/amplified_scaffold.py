@@ -93,7 +93,7 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         return np.where(lane.per_client["visits"][:, None] == 0, lane.stored["next"], lane.stored["control"])
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:
-        """Add the server's minus the client's control variate, c - c_i, to every gradient."""
+        """Add c - c_i to every gradient, where c is the server's control variate and c_i is the client's."""
         return TrainingAdjustments(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:

@@ -75,7 +75,10 @@ class FedADMM(Correction[FedAdmmState]):
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
     def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
-        """Return the vectors against which uploads are compressed. For a new client, that is the global model."""
+        """Return each client's previous vectors, so that compression applies only to their change.
+
+        For a client that has not participated yet, the global model serves as its previous augmented model.
+        """
         return {**lane.stored, "augmented": np.where(lane.has_stored[:, None], lane.stored["augmented"], lane.params)}
 
     def start(self, params: Parameters, population: Population) -> FedAdmmState:

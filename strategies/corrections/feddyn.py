@@ -88,7 +88,10 @@ class FedDyn(Correction[FedDynState]):
         return ClientInstructions(proximal_mu=self.alpha)
 
     def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the clients' updates, and the rounding error of their stored gradients."""
+        """Request the weighted sum of the clients' updates, from which the server updates its state.
+
+        A second sum collects the rounding errors made when the clients store their gradients.
+        """
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{ROUNDING_ERROR_PREFIX}gradient")}
 

@@ -1,4 +1,6 @@
-r"""FedHyper: adapt the clients' learning rate by hypergradient descent, per round (SL) or per local step (CL).
+"""FedHyper: adapt the clients' learning rate by hypergradient descent, after every round or every local step.
+
+The paper calls the per-round scheduler SL, and the per-step scheduler CL.
 
 Wang et al., "FedHyper: a universal and robust learning rate scheduler for federated learning with hypergradient
 descent", ICLR 2024, arXiv 2310.03156. Let v_t be the rule's update in round t, v_0 = 0, and B = `bound`.
@@ -131,7 +133,10 @@ class FedHyper(Correction[ClientLrState]):
     def step(
         self, state: ClientLrState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ClientLrState, Vector | None]:
-        """Add the inner product of this update and the previous one to the learning rate factor. Keep the update."""
+        """Add the inner product of the last two aggregated updates to the clients' learning rate factor.
+
+        The aggregated update is returned unchanged.
+        """
         if len(cohort) == 0 or update is None:
             return state, update
         if self.form == "cl":

@@ -86,7 +86,10 @@ class Scaffnew(Correction[ScaffnewState]):
         return np.where(renewed[:, None], control + scale * (lane.params - lane.stored["local"]), control)
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:
-        """Subtract the control variate from the gradients. Clients start from their own model unless just averaged."""
+        """Subtract each client's control variate from its gradients, and choose its starting model.
+
+        A client starts from the global model if the models were averaged in the last round, and otherwise from its own.
+        """
         starts_locally = lane.has_stored & (lane.per_client["met"] == 0)
         # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
         start = np.where(starts_locally[:, None], lane.stored["local"], lane.params) if starts_locally.any() else None

@@ -74,7 +74,7 @@ class Scaffold(Correction[ScaffoldState]):
         return shift if self.strength == 1.0 else self.strength * shift  # saves a pass over (C, d)
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:
-        """Add the server's minus the client's control variate, c - c_i, to every gradient."""
+        """Add c - c_i to every gradient, where c is the server's control variate and c_i is the client's."""
         return TrainingAdjustments(shift=self._compute_gradient_shift(lane))
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:

@@ -132,7 +132,7 @@ def build_mixing_rows(
 
 
 def _set_target_weights(rows: MixingRows, target: VarianceTarget) -> MixingRows:
-    """Choose whose variance the variance correction restores: each client's own, or the mean of its neighbors'."""
+    """Set the variance that gossip restores after averaging: that of a client's own model, or its neighbors' mean."""
     is_own = rows.receivers == rows.senders
     if target == "self":
         targets = is_own.astype(np.float64)

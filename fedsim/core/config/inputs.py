@@ -38,7 +38,10 @@ DOWNLOAD_PREFIX = "downloaded:"
 
 @dataclass(frozen=True)
 class InputPathMarker:
-    """Marks a string field as an input path. With `or_name`, the value may instead be a name that is not a file."""
+    """A type annotation that marks a string field of a config as the path of an input file.
+
+    With `or_name=True`, the field also accepts a name that does not refer to a file.
+    """
 
     or_name: bool = False
 
@@ -248,7 +251,10 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
 
 
 def read_signature(path: str) -> FileSignature:
-    """Return a file's size, modification and change times, and inode. Raise OSError if it is not a regular file."""
+    """Return the metadata that shows whether a file has changed: its size, mtime, ctime and inode.
+
+    Raise OSError if the path is not a regular file.
+    """
     stat = os.stat(path)
     if not S_ISREG(stat.st_mode):
         raise OSError("it is not a regular file")
@@ -302,7 +308,10 @@ _hash_path_cached = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and sig
 def require_unchanged(
     before: Sequence[HashedInput], now: Sequence[HashedInput] | None = None, since: str = "while it was read"
 ) -> None:
-    """Raise InputsChangedError if the input files `now` differ from `before`. If `now` is None, hash them again."""
+    """Raise InputsChangedError if any input file has changed since it was hashed.
+
+    `before` holds the earlier hashes and `now` the current ones. If `now` is None, the files are hashed again.
+    """
     lines = describe_input_changes(before, rehash_inputs(before) if now is None else now)
     if lines:
         raise InputsChangedError("\n".join(f"{line}; it changed {since}" for line in lines))

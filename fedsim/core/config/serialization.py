@@ -38,7 +38,9 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
 
 
 def get_config_options(config: Any, *, preset: bool = False) -> dict[str, Any]:
-    """Return a config's options by key. Values implied by its preset are included only with `preset=True`.
+    """Return a config object's options as a dict.
+
+    If the config selects a preset, options that have the preset's value are left out, unless `preset=True`.
 
     >>> from dataclasses import dataclass
     >>> @dataclass
@@ -71,7 +73,7 @@ def format_short_value(value: Any) -> str:
 
 
 def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
-    """Return whether a config equals the plain values that were stored of it, possibly by an earlier release.
+    """Return whether a config object equals a saved config, which an earlier release may have written.
 
     A key that `stored` lacks did not exist yet, so it must be at its default. `ignore` lists top-level keys to skip.
 

@@ -1,4 +1,4 @@
-"""Mark input that belongs to a stored run, so that newer validation and parsing rules do not apply to it."""
+"""Turn off newer validation and parsing rules while fedsim reads the scenario of a run that has already started."""
 
 from __future__ import annotations
 

@@ -25,5 +25,5 @@ class Step(Schedule):
     """The factor by which the rate is multiplied at each change."""
 
     def get_lr(self, initial_lr: float, count: int) -> float:
-        """Return the learning rate of round `count`, which is multiplied by `factor` after every `every` rounds."""
+        """Return the learning rate of round `count`. It is multiplied by `factor` at intervals of `every` rounds."""
         return initial_lr * self.factor ** ((count - 1) // self.every)

@@ -67,7 +67,7 @@ class Amplify(UpdateTransform):
         return state, self.factor * update + (self.factor - 1) * change / server.lr
 
     def apply_without_update(self, state: AmplifyState, server: ServerStepInfo) -> tuple[AmplifyState, Vector | None]:
-        """Handle a round without an update: amplify if it ends a period in which the model changed."""
+        """Handle a round without an update. If the round ends a period, still amplify that period's change."""
         state = self._begin_period(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):
             return state, None
