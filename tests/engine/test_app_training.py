@@ -53,10 +53,11 @@ def test_app_trains_with_fedstale_and_resumes_identically(folder: Path) -> None:
     assert without_probe.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_two_hosts_equal_serial(folder: Path, two_hosts: dict[str, Any]) -> None:
+@pytest.mark.parametrize("hosts", full_except([1, 2], 0))  # Each host imports the app's libraries.
+def test_hosts_equal_serial(hosts: int, folder: Path, two_hosts: dict[str, Any]) -> None:
     here = run(folder, folder / "here", **FEW_STEPS)
     assert read_hash_and_variances(
-        run(folder, folder / "hosts", engine=two_hosts, **FEW_STEPS)
+        run(folder, folder / "hosts", engine=two_hosts | {"hosts": hosts}, **FEW_STEPS)
     ) == read_hash_and_variances(here)
 
 

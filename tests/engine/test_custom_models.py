@@ -272,7 +272,7 @@ def test_custom_mlp_equals_builtin_mlp(tmp_path: Path) -> None:
     assert own.summary["params_sha256"] == shipped.summary["params_sha256"]
 
 
-@pytest.mark.parametrize("mode", ["average", "local"])
+@pytest.mark.parametrize("mode", full_except(["average", "local"], "local"))
 def test_two_hosts_equal_serial_with_batch_norm_and_dropout(
     mode: str, tmp_path: Path, two_hosts: dict[str, Any]
 ) -> None:

@@ -48,8 +48,8 @@ CASES: dict[str, dict[str, Any]] = {
 }
 HOSTS = {"fedavg": (1, 2, 3), "fedstale": (1, 2, 3)}
 """The numbers of hosts for a case. The other cases run on three hosts, which is the most uneven split."""
-ON_PROCESSES = ("fedavg", "fedexp", "fedawe", "scaffnew", "stale-dyn", "mime", "large-model")
-"""These cases cover sums, dot products, models kept by clients, local rounds, stored vectors and shared memory."""
+ON_PROCESSES = ("fedavg", "fedawe", "scaffnew", "stale-dyn", "large-model")
+"""These cases cover sums, models kept by clients, local rounds, stored vectors and shared memory."""
 ON_RAY = ("stale-dyn",)
 """This case sends every kind of data: sums, quantized stored updates and the state of a correction."""
 

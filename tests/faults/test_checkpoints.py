@@ -159,7 +159,8 @@ def test_resume_with_deleted_checkpoints_exits_with_code_7(
     ("kind", "strategy"),
     [
         ("memory://{}/kept", "fedstale"),
-        ("{}/kept", "gossip"),
+        ("{}/kept", "fedavg"),
+        pytest.param("{}/kept", "gossip", marks=pytest.mark.full),
         *(pytest.param(kind, "fedstale", marks=pytest.mark.full) for kind in ("local://{}/kept", "file://{}/kept")),
     ],
 )

@@ -40,10 +40,10 @@ def steps_to_half(folder: Path, hidden: list[int], seed: int, limit: int, **stra
     return (int(reached.min()) if len(reached) else NEVER), float(curve["value"].max())
 
 
-@pytest.mark.parametrize("seeds", [SEEDS[:1], pytest.param(SEEDS, marks=pytest.mark.full)], ids=["one", "three"])
-def test_correction_speeds_up_three_layer_model_fivefold(seeds: tuple[int, ...], tmp_path: Path) -> None:
+@pytest.mark.full
+def test_correction_speeds_up_three_layer_model_fivefold(tmp_path: Path) -> None:
     corrected, common = [], []
-    for seed in seeds:
+    for seed in SEEDS:
         taken, _ = steps_to_half(tmp_path / f"corrected-{seed}", [64, 64], seed, 200, correction="variance")
         plain, _ = steps_to_half(tmp_path / f"plain-{seed}", [64, 64], seed, 5 * taken)
         assert plain >= 5 * taken
