@@ -155,7 +155,7 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
 
 
 def _check_vocabulary(model: Model, data: Partitioned, loss: Loss | None) -> None:
-    """Reject tokens outside the model's vocabulary. Of lazy data, only the first examples are checked."""
+    """Reject token ids outside the model's vocabulary. For lazily loaded data, check only the first examples."""
     targets = TargetSpec.from_data(data)
     vocabulary_size = getattr(model, "vocabulary", None) or (loss or choose_default_loss(targets)).count_output_units(
         targets

@@ -119,7 +119,7 @@ class Experiment:
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return what decides which metrics a run reports.
+        """Return the features of the run that determine which metrics it reports, and its additional metric names.
 
         Returns
         -------

@@ -68,7 +68,7 @@ def find_damaged_files(folder: Path) -> list[str]:
 
 
 def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether the file checksums in summary.json should still match. A resume that was killed outdates them."""
+    """Return whether the checksums in summary.json describe the run's files, which a killed resume may have changed."""
     # Release 0.1 wrote neither a backup nor the key "folder", so only its lock file shows that it was killed.
     killed = (folder / BACKUP_FOLDER).exists() or ("folder" not in summary and (folder / LOCK_FILE).exists())
     return CHECKSUMS_KEY in summary and not killed
