@@ -343,6 +343,13 @@ def _old_names() -> dict[str, dict[str, str]]:
     return found
 
 
+@cache
+def _old_submodules() -> dict[tuple[str, str], str]:
+    """Return the current name of each moved module, by the current name of its old package and its old name."""
+    parts = ((old.rpartition("."), new) for old, new in MOVED.items() if ":" not in old)
+    return {(current_name(package), name): new for (package, _, name), new in parts}
+
+
 def _add_old_names(module: ModuleType) -> None:
     """Make a module's old names available after it is loaded. They are resolved on first use, which avoids imports."""
     space, lazy = vars(module), {}
@@ -365,6 +372,9 @@ def _add_old_names(module: ModuleType) -> None:
             _make_callable(space[name], target)
         else:
             lazy[name] = target
+            if submodule := _old_submodules().get((module.__name__, name)):
+                # Importing the old module will replace the function of the same name in its package.
+                _make_callable(import_module(submodule), target)
     for cls, new_names in members.items():
         add_member_aliases(cls, new_names)
     if not lazy:
@@ -384,7 +394,7 @@ def _add_old_names(module: ModuleType) -> None:
 
 
 def _make_callable(package: ModuleType, target: str) -> None:
-    """Let a package be called like the function that used to have its name."""
+    """Let a module be called like the function that used to have its name."""
 
     class CallableModule(ModuleType):
         def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -482,3 +492,5 @@ def install_aliases() -> None:
         # First, or Python would load a second copy of a module from the path of its aliased package.
         sys.meta_path.insert(0, _MovedNames)
         sys.meta_path.append(_OLD_PACKAGES)
+        for name in _old_names().keys() & sys.modules.keys():
+            _add_old_names(sys.modules[name])

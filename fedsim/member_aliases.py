@@ -70,7 +70,7 @@ def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
     """Give `cls` both names of a member if the definition that it uses, its own or a mixin's, has only one."""
     namespaces: list[Mapping[str, Any]] = [vars(owner) for owner in cls.__mro__]
     members = next((namespace for namespace in namespaces if old in namespace or new in namespace), {})
-    if old in members and new in members:
+    if isinstance(members.get(old), MethodAlias) or (old in members and new in members):
         return
     defined, missing = (old, new) if old in members else (new, old)
     value = members.get(defined, _NO_VALUE)
@@ -81,6 +81,9 @@ def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
 def add_keyword_alias(holder: Any, name: str, old: str, new: str) -> None:
     """Let the function `name` of a module or class, and every alias of it, accept the old name of a keyword."""
     definition = getattr_static(holder, name)
+    if name in vars(holder) and hasattr(definition, "old_keywords"):
+        definition.old_keywords[old] = new
+        return
     if isinstance(definition, classmethod | staticmethod):
         definition = type(definition)(_accept_old_keyword(definition.__func__, old, new))
     else:
@@ -95,12 +98,15 @@ def _accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Cal
     """Return a function that also accepts the old name of a keyword argument.
 
     The old name takes precedence, because `dataclasses.replace` passes it together with the field's current value.
+    The function's attribute `old_keywords` maps each old name to the current one.
     """
+    old_keywords = getattr(function, "old_keywords", {}) | {old: new}
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        if old in kwargs:
-            kwargs[new] = kwargs.pop(old)
+        for name in kwargs.keys() & old_keywords.keys():
+            kwargs[old_keywords[name]] = kwargs.pop(name)
         return function(*args, **kwargs)
 
+    vars(call)["old_keywords"] = old_keywords
     return call

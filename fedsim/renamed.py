@@ -8,7 +8,6 @@ Each module maps old names to current names. A key has one of these forms, in wh
 """
 
 RENAMED = {
-    "fedsim": {"set_early": "set_import_time_variables", "Work": "LocalTrainingResult"},
     "fedsim.analysis.bands": {
         "Band": "ConfidenceBand",
         "aligned": "align_series",
@@ -370,6 +369,7 @@ RENAMED = {
         "NodeGrid.gather": "gather_replies",
         "NodeGrid.near": "has_local_nodes",
         "NodeGrid.footprint": "predicted_memory",
+        "NodeGrid.each": "call_nodes",
     },
     "fedsim.backends.host": {
         "Host.memories": "create_memories",
@@ -380,6 +380,7 @@ RENAMED = {
         "HostSettings.peers": "gossip",
         "HostSettings.halves": "client_hooks",
         "Host.streams": "lane_batcher",
+        "Host.each": "call_nodes",
     },
     "fedsim.backends.hosted_grid": {
         "Backend": "HostBackend",
@@ -627,6 +628,7 @@ RENAMED = {
         "LaneResult.__init__(kept)": "optimizer_state",
         "Kernel.train(given)": "adjustments",
         "Kernel.train(kept)": "optimizer_state",
+        "LaneResult.select_clients(places)": "indices",
     },
     "fedsim.clients.kernels.data_loading": {
         "Buffer": "ReusableMatrix",
@@ -769,6 +771,8 @@ RENAMED = {
         "Node.deltas": "project_updates",
         "Node.memory": "update_memory",
         "Node.__init__(halves)": "hooks",
+        "Node.alone": "train_single_client",
+        "Node.lend": "run_function",
     },
     "fedsim.clients.numerics": {"pin": "set_reproducible_numerics", "BRANCHES": "MKL_BRANCH_NAMES"},
     "fedsim.clients.sketch": {"Sketch": "RandomProjection", "EXACT": "MAX_UNPROJECTED_SIZE", "WIDTH": "NUM_BUCKETS"},
@@ -1568,6 +1572,7 @@ RENAMED = {
         "execute_run(at)": "on_phase",
         "resume(unchanged)": "repeated_overrides",
         "resume(at)": "on_phase",
+        "execute_run(zygote)": "fork_server",
     },
     "fedsim.engine.run.session": {
         "Session": "RunSession",

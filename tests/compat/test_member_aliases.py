@@ -40,7 +40,7 @@ add_member_aliases(
 
 def test_old_names_read_methods_properties_and_fields():
     value = BuiltIn(is_independent=True)
-    assert (value.outputs(), value.least, value.remembers, value.has_independent_participation) == (10, 1, False, True)
+    assert (value.outputs(), value.least, value.remembers, value.coins) == (10, 1, False, True)
     assert BuiltIn.outputs(value) == 10
 
 
@@ -89,7 +89,7 @@ def test_a_subclass_without_either_name_stays_abstract():
 def test_old_keywords_construct_and_replace_a_frozen_dataclass():
     assert BuiltIn(coins=True) == replace(BuiltIn(), coins=True) == BuiltIn(is_independent=True) != BuiltIn()
     with pytest.raises(FrozenInstanceError):
-        BuiltIn().has_independent_participation = True
+        BuiltIn().coins = True
 
 
 def test_an_old_keyword_works_with_both_names_of_a_class_method():

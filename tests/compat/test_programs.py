@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -52,7 +53,7 @@ def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
         return getattr(found, member) if member else found
 
     for old, new in compat.MOVED.items():
-        if old != "fedsim.data:partitions":  # This is now a package that can be called.
+        if not isinstance(find(old), ModuleType) or ":" not in old:  # Callable modules have a test of their own.
             assert find(old) is find(new), old
     for module, names in RENAMED.items():
         for old, new in names.items():
@@ -62,7 +63,7 @@ def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
             elif dot and not hasattr(find(f"{module}:{owner}"), new):
                 sources = (inspect.getsource(cls) for cls in find(f"{module}:{owner}").__mro__[:-1])
                 assert any(re.search(rf"self\.{new}\b|^    {new}: ", text, re.M) for text in sources), (module, old)
-            else:
+            elif not isinstance(find(f"{module}:{old}"), ModuleType):
                 assert find(f"{module}:{old}") == find(f"{module}:{owner}{dot}{new}"), (module, old)
 
 
@@ -159,9 +160,22 @@ def test_small_helpers_give_what_they_gave() -> None:
     exec("from fedsim.models import *", models)
     side: Callable[[Any], int | None] = models["smallest_side"]
     assert [side(models["Cnn"](channels=(8, 8, 8))), side(models["LeNet"]()), side(models["Mlp"]())] == [8, 12, None]
+
+
+def test_a_function_with_the_name_of_a_module_can_be_called_after_the_module_is_imported() -> None:
+    for module in (
+        "fedsim.data.partitions",
+        "fedsim.participation.laws",
+        "fedsim.scenario.sources",
+        "fedsim.laws.play",
+    ):
+        import_module(module)
     assert "dirichlet" in resolve("fedsim.data:partitions")()
-    import_module("fedsim.participation.laws")
     assert "beta" in resolve("fedsim.participation:laws")()
+    scenario = from_dict(SMALL)
+    assert resolve("fedsim.scenario:sources")(scenario) == resolve("fedsim.scenario:get_value_sources")(scenario)
+    problem = resolve("fedsim.laws:Problem")(np.array([[0.0], [2.0]]))
+    assert resolve("fedsim.laws:play")(resolve("fedsim.strategies.fedavg:FedAvg")(), problem, [[0, 1]])
 
 
 def test_a_run_stops_on_the_update_norm_and_on_the_virtual_clock() -> None:

@@ -20,7 +20,7 @@ each_release = pytest.mark.parametrize("release", sorted(path.name for path in R
 @pytest.fixture(autouse=True)
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Drawing takes longer than everything else here."""
-    monkeypatch.setattr("fedsim.study.compare.write", lambda found: None)
+    monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda found: None)
 
 
 def run_ids() -> dict[Path, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from dataclasses import fields
 from typing import Any
@@ -26,6 +27,9 @@ CHANGED_SIGNATURES = {
     ("Comparison", "write"),
     ("Metric", ""),
     ("partitions", ""),
+    ("laws", ""),
+    ("play", ""),
+    ("sources", ""),
     ("Kernel", "train"),
     ("LaneResult", ""),
     ("Adam", "init"),
@@ -82,6 +86,9 @@ def missing_from(name: str, before: dict[str, Any]) -> Iterator[str]:
         if member not in now:
             yield f"{name}.{member} is gone"
         elif signature is not None and now[member] is not None:
+            function = getattr(value, member) if member else value.__init__ if isinstance(value, type) else value
+            for old, new in getattr(function, "old_keywords", {}).items():
+                signature = re.sub(rf"\b{old}\b", new, signature)
             yield from (f"{name}.{member}: {text}" for text in broken_calls(signature, str(now[member])))
 
 
