@@ -174,8 +174,9 @@ def test_a_function_with_the_name_of_a_module_can_be_called_after_the_module_is_
     assert "beta" in resolve("fedsim.participation:laws")()
     scenario = from_dict(SMALL)
     assert resolve("fedsim.scenario:sources")(scenario) == resolve("fedsim.scenario:get_value_sources")(scenario)
-    problem = resolve("fedsim.laws:Problem")(np.array([[0.0], [2.0]]))
-    assert resolve("fedsim.laws:play")(resolve("fedsim.strategies.fedavg:FedAvg")(), problem, [[0, 1]])
+    problem = resolve("fedsim.laws:Problem")()
+    states = resolve("fedsim.laws:play")(resolve("fedsim.strategies.fedavg:FedAvg")(), problem, [[0, 1]])
+    assert [state.round for state in states] == [0, 1]
 
 
 def test_a_run_stops_on_the_update_norm_and_on_the_virtual_clock() -> None:
