@@ -74,12 +74,10 @@ def live(store: Store) -> Iterator[str]:
 def faults(page: Page) -> list[str]:
     """Return a list that collects a browser page's errors, warnings and requests to other machines."""
     problems: list[str] = []
-    page.window_lengths(
-        "console", lambda message: problems.append(message.text) if message.type in ("error", "warning") else None
-    )
-    page.window_lengths("pageerror", lambda error: problems.append(str(error)))
+    page.on("console", lambda message: problems.append(message.text) if message.type in ("error", "warning") else None)
+    page.on("pageerror", lambda error: problems.append(str(error)))
     here = ("http://127.0.0.1", "data:", "blob:")
-    page.window_lengths(
+    page.on(
         "request", lambda request: None if request.url.startswith(here) else problems.append(f"requested {request.url}")
     )
     return problems

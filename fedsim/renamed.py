@@ -820,7 +820,7 @@ RENAMED = {
         "UplinkCompressor.notes": "pending_errors",
     },
     "fedsim.clients.works.zeroth_order": {"Directions": "ZerothOrderWork"},
-    "fedsim.compression": {"discover": "discover_config_classes"},
+    "fedsim.compression": {"discover": "discover_config_classes", "catalogue": "get_catalog"},
     "fedsim.compression.float16": {"LARGEST": "FLOAT16_MAX", "Float16.compress(chance)": "generator"},
     "fedsim.compression.log": {"Log.places": "compute_log_levels", "Log.compress(chance)": "generator"},
     "fedsim.compression.none": {"Nothing": "NoCompression", "NoCompression.compress(chance)": "generator"},
@@ -1697,7 +1697,11 @@ RENAMED = {
         "SPOOL": "SERVICE_SPOOL_FILE",
         "PATH": "EVENTS_ROUTE",
     },
-    "fedsim.metrics.sinks.spooled": {"Spooled": "SpoolingSink", "LAST_RETRY_S": "MAX_RETRY_S"},
+    "fedsim.metrics.sinks.spooled": {
+        "Spooled": "SpoolingSink",
+        "LAST_RETRY_S": "MAX_RETRY_S",
+        "UnwelcomeError": "SenderRejectedError",
+    },
     "fedsim.metrics.spool": {
         "Spool.intended": "read_target_address",
         "Spool.waiting": "has_undelivered_events",
@@ -1820,7 +1824,11 @@ RENAMED = {
     "fedsim.optimizers.server.fedhyper": {"HyperState": "FedHyperState"},
     "fedsim.optimizers.server.momentum": {"Momentum.init(size)": "params"},
     "fedsim.optimizers.server.plugin": {"config": "build_config_class"},
-    "fedsim.participation": {"laws": "get_probability_distributions", "hash_so_far": "compute_running_hash"},
+    "fedsim.participation": {
+        "laws": "get_probability_distributions",
+        "hash_so_far": "compute_running_hash",
+        "catalogue": "get_catalog",
+    },
     "fedsim.participation.buffered.forecast": {"ArrivalSummary.sizes": "buffer_sizes"},
     "fedsim.participation.clock": {
         "Clock": "VirtualClock",
@@ -1891,7 +1899,7 @@ RENAMED = {
         "MOST_ROUNDS": "MAX_ROUNDS",
         "Presence": "AvailabilityMatrix",
     },
-    "fedsim.participation.modulations": {"discover": "discover_config_classes"},
+    "fedsim.participation.modulations": {"discover": "discover_config_classes", "catalogue": "get_catalog"},
     "fedsim.participation.modulations.config": {
         "UNKNOWN": "UNKNOWN_PROBABILITIES_MESSAGE",
         "Modulation.unfit": "find_probability_problems",
@@ -1912,7 +1920,7 @@ RENAMED = {
         "LONGEST": "MAX_PERIOD",
     },
     "fedsim.participation.plugin": {"config": "build_config_class", "CHECKED": "GUARDED_METHODS"},
-    "fedsim.participation.processes": {"discover": "discover_config_classes"},
+    "fedsim.participation.processes": {"discover": "discover_config_classes", "catalogue": "get_catalog"},
     "fedsim.participation.processes.all_of": {"AllOf.inner": "build_child_environments"},
     "fedsim.participation.processes.bernoulli": {"BernoulliProcess.chances": "thresholds"},
     "fedsim.participation.processes.cyclic": {
@@ -2495,6 +2503,7 @@ RENAMED = {
         "Tally": "JsonTokenCounter",
         "JsonTokenCounter.take": "count_chunk",
         "DEEPEST": "MAX_DEPTH",
+        "TooManyError": "BodyTooComplexError",
     },
     "fedsim.service.prometheus": {
         "exposition": "format_prometheus_text",
@@ -2684,6 +2693,7 @@ RENAMED = {
         "SequentialRunner.run(anew)": "overwrite",
         "SequentialRunner.run_suspendable(anew)": "overwrite",
         "SequentialRunner.run_suspendable(bound_for)": "final_folder",
+        "RunJob.of": "from_planned_run",
     },
     "fedsim.study.batched_runs": {"Step": "ResumeRun"},
     "fedsim.study.cluster.connection": {"connected": "connected_to_cluster", "kept_open": "keeping_session_open"},

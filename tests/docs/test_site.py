@@ -28,7 +28,7 @@ def test_formulas_render_without_network_requests(tmp_path: Path) -> None:
     with files(tmp_path) as address, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=browser_program(), args=[*OPTIONS], timeout=BUSY_MS)
         tab = browser.new_page(viewport={"width": 390, "height": 844})
-        tab.window_lengths("request", lambda request: requested.append(request.url))
+        tab.on("request", lambda request: requested.append(request.url))
         for page in pages:
             tab.goto(f"{address}/{page}")
             formulas = tab.locator(".arithmatex").count()
