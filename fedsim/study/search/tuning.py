@@ -262,7 +262,8 @@ def _reject_untunable_keys(
 
 
 def _list_keys(config: Any) -> Mapping[str, object]:
-    return get_config_keys(type(config))
+    cls: type = type(config)
+    return get_config_keys(cls)
 
 
 def _get_by_dotted_key(config: Any, key: str) -> Any:
