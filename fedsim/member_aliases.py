@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import fields, is_dataclass
 from functools import wraps
-from inspect import getattr_static, isroutine
+from inspect import getattr_static, isfunction, isroutine, signature
 from typing import Any
 
 _NO_VALUE: Any = object()
@@ -39,7 +40,8 @@ class AttributeAlias(MethodAlias):
 def add_member_aliases(base: type[Any], new_names: Mapping[str, str]) -> None:
     """Make the old and the new name of each renamed member equivalent, in a class and in all its subclasses.
 
-    A subclass may override a member under either name, and callers may use either name.
+    A subclass may override a member under either name, and callers may use either name. If `base` is a dataclass, its
+    constructor also accepts the old names of its fields.
 
     >>> class Model:
     ...     def count_outputs(self):
@@ -64,6 +66,9 @@ def add_member_aliases(base: type[Any], new_names: Mapping[str, str]) -> None:
 
     type.__setattr__(base, "__init_subclass__", classmethod(init_subclass))
     add_to(base)
+    for old, new in new_names.items():
+        if is_dataclass(base) and any(field.name == new for field in fields(base)):
+            add_keyword_alias(base, "__init__", old, new)
 
 
 def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
@@ -74,6 +79,11 @@ def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
         return
     defined, missing = (old, new) if old in members else (new, old)
     value = members.get(defined, _NO_VALUE)
+    if defined == old and isfunction(value):
+        # fedsim passes keyword arguments by their current names, but this override expects the old ones.
+        for old_keyword, new_keyword in getattr(getattr(cls, new, None), "old_keywords", {}).items():
+            if old_keyword in signature(value).parameters:
+                value = _accept_old_keyword(value, new_keyword, old_keyword)
     is_method = isinstance(value, property) or isroutine(value)
     type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
 
@@ -104,7 +114,7 @@ def _accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Cal
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        for name in kwargs.keys() & old_keywords.keys():
+        for name in kwargs and kwargs.keys() & old_keywords.keys():
             kwargs[old_keywords[name]] = kwargs.pop(name)
         return function(*args, **kwargs)
 

@@ -106,6 +106,21 @@ def test_an_old_keyword_works_with_both_names_of_a_class_method():
     assert LogAxis.around(whole=True) == LogAxis.from_values(whole=True) == (LogAxis, True)
 
 
+def test_an_override_with_an_old_keyword_accepts_the_new_keyword():
+    class Model:
+        def create_parameters(self, *, module_values=None):
+            return module_values
+
+    add_keyword_alias(Model, "create_parameters", "own", "module_values")
+    add_member_aliases(Model, {"start": "create_parameters"})
+
+    class Old(Model):
+        def start(self, *, own=None):
+            return super().start(own=own + 1)
+
+    assert Old().create_parameters(module_values=1) == Old().start(own=1) == 2
+
+
 def test_instance_attributes_can_be_assigned_under_either_name():
     class Counter:
         def __init__(self):

@@ -33,6 +33,26 @@ from tests.compat.write_files import TOY
 ROOT = Path(__file__).parents[2]
 OLD_IMPORTS = ROOT / "fedsim" / "old_imports"
 SMALL = TOY | {"name": "small"}
+OLD_CORRECTION = """
+from dataclasses import dataclass
+import numpy as np
+from fedsim.core import Correction, Order
+from fedsim.core.client_half import Given
+
+@dataclass(frozen=True, kw_only=True)
+class Pull(Correction):
+    def start(self, params, population):
+        return ()
+
+    def order(self, state, cohort):
+        return Order(pull=0.5)
+
+    def begin(self, lane):
+        return Given(shift=np.full((len(lane.seen), len(lane.params)), lane.rate, np.float32))
+
+    def step(self, state, cohort, sums, update):
+        return state, update
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -123,6 +143,23 @@ def test_the_rule_from_the_first_manual_runs_and_is_probed() -> None:
     strategy = {"name": "./fading.py:Fading", "fade": 0.0}
     faded = fedsim.run(SMALL | {"strategy": strategy, "probe": {"every": 2, "draws": 8}})
     assert faded.summary["params_sha256"] == fedsim.run(SMALL).summary["params_sha256"]
+
+
+def test_a_correction_with_the_hook_names_of_0_2_changes_training() -> None:
+    Path("old.py").write_text(OLD_CORRECTION)
+    two_steps = SMALL | {"client": {"lr": 0.25, "local_steps": 2}}
+    renamed = OLD_CORRECTION.replace("def order", "def build_instructions").replace("def begin", "def before_training")
+    Path("new.py").write_text(renamed.replace("pull=", "proximal_mu=").replace("lane.rate", "lane.lr"))
+    Path("without_hook.py").write_text(OLD_CORRECTION.replace("def begin", "def unused"))
+    Path("without_order.py").write_text(OLD_CORRECTION.replace("def order", "def unused"))
+    old, new, *others = (
+        fedsim.run(two_steps, strategy={"name": "fedavg", "correction": {"name": f"./{file}.py:Pull"}}).summary[
+            "params_sha256"
+        ]
+        for file in ("old", "new", "without_hook", "without_order")
+    )
+    assert old == new
+    assert old not in others
 
 
 def test_built_in_rules_give_their_combination() -> None:
