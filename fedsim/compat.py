@@ -275,22 +275,25 @@ OLD_PACKAGES = ("strategies", "clients")
 
 
 def combination(self: Any, state: Any, cohort: Any) -> Any:
-    """Return the update of a round as coefficients of the clients' updates and memories (`Rule.combination` in 0.1)."""
+    """Return the weight of each client's new and stored update in a round. This was `Rule.combination` in 0.1."""
     population = resolve("fedsim.core:Population")
-    weights = next((part.weights for part in _parts(state) if isinstance(part, population)), None)
+    weights = next((part.weights for part in _walk_nested_fields(state) if isinstance(part, population)), None)
     if weights is None and self.stores_updates:
-        raise TypeError("the state holds no Population; call fedsim.core.coefficients.compute_coefficients")
+        raise TypeError(
+            "`combination` needs the client weights, but the rule's state contains no Population; "
+            "pass the weights to fedsim.core.coefficients.compute_coefficients instead"
+        )
     return resolve("fedsim.core.coefficients:compute_coefficients")(self, state, cohort, weights)
 
 
-def _parts(state: Any) -> Iterator[Any]:
+def _walk_nested_fields(state: Any) -> Iterator[Any]:
     yield state
     for field in fields(state) if is_dataclass(state) else ():
-        yield from _parts(getattr(state, field.name))
+        yield from _walk_nested_fields(getattr(state, field.name))
 
 
 def _reply_bytes(reply: Any) -> int:
-    """The bytes of the arrays in a reply (`Reply.nbytes` in 0.1)."""
+    """Return the size of the arrays in a node's reply, in bytes. This was `Reply.nbytes` in release 0.1."""
     return int(sum(array.nbytes for array in (*reply.sums.values(), reply.clients)))
 
 
@@ -321,7 +324,7 @@ def resolve(reference: str) -> Any:
 
 
 class _MovedMethod:
-    """A method or property that is now a function in another module. It is imported on first use."""
+    """Keeps an old method or property working after its code moved to another module, by importing it on first use."""
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -331,8 +334,8 @@ class _MovedMethod:
 
 
 @cache
-def _old_names() -> dict[str, dict[str, str]]:
-    """Return the entries of `MOVED` and `RENAMED` by the current name of the module or package that had them."""
+def _build_old_name_table() -> dict[str, dict[str, str]]:
+    """Return a table {module: {old name: new location}} of all moved and renamed public names."""
     found: dict[str, dict[str, str]] = {}
     for old, new in MOVED.items():
         module, _, name = old.partition(":") if ":" in old else old.rpartition(".")
@@ -344,8 +347,8 @@ def _old_names() -> dict[str, dict[str, str]]:
 
 
 @cache
-def _old_submodules() -> dict[tuple[str, str], str]:
-    """Return the current name of each moved module, by the current name of its old package and its old name."""
+def _build_old_submodule_table() -> dict[tuple[str, str], str]:
+    """Return a table {(package, old module name): current module name} of all moved modules."""
     parts = ((old.rpartition("."), new) for old, new in MOVED.items() if ":" not in old)
     return {(current_name(package), name): new for (package, _, name), new in parts}
 
@@ -354,7 +357,7 @@ def _add_old_names(module: ModuleType) -> None:
     """Make a module's old names available after it is loaded. They are resolved on first use, which avoids imports."""
     space, lazy = vars(module), {}
     members: dict[type, dict[str, str]] = {}
-    for name, target in _old_names()[module.__name__].items():
+    for name, target in _build_old_name_table()[module.__name__].items():
         owner, dot, member = name.partition(".")
         if name.endswith(")"):
             function, _, keyword = (member or owner).removesuffix(")").partition("(")
@@ -372,7 +375,7 @@ def _add_old_names(module: ModuleType) -> None:
             _make_callable(space[name], target)
         else:
             lazy[name] = target
-            if submodule := _old_submodules().get((module.__name__, name)):
+            if submodule := _build_old_submodule_table().get((module.__name__, name)):
                 # Importing the old module will replace the function of the same name in its package.
                 _make_callable(import_module(submodule), target)
     for cls, new_names in members.items():
@@ -403,15 +406,15 @@ def _make_callable(package: ModuleType, target: str) -> None:
     package.__class__ = CallableModule
 
 
-class _WithOldNames(SourceFileLoader):
-    """Loads a module as usual and then adds its old names."""
+class _OldNameLoader(SourceFileLoader):
+    """An import loader that loads a module as usual, and then adds aliases for its names from earlier releases."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         _add_old_names(module)
 
 
-class _Alias(Loader):
+class _ModuleAliasLoader(Loader):
     """An import loader that maps an old module name to the current module, so that classes keep their identity."""
 
     def __init__(self, current: str) -> None:
@@ -421,8 +424,8 @@ class _Alias(Loader):
         sys.modules[module.__name__] = import_module(self._current)
 
 
-class _MovedNames:
-    """The import hook that applies `MOVED`."""
+class _MovedNameFinder:
+    """The import hook that keeps moved modules and moved names importable from their old locations."""
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -430,15 +433,18 @@ class _MovedNames:
         is_inside_old_package = dot and getattr(sys.modules.get(top), "__name__", "") == f"fedsim.{top}"
         current = current_name(f"fedsim.{name}" if is_inside_old_package else name)
         if current != name:
-            return ModuleSpec(name, _Alias(current)) if find_spec(current) is not None else None
-        spec = _find_elsewhere(name, path) if name in _old_names() else None
+            return ModuleSpec(name, _ModuleAliasLoader(current)) if find_spec(current) is not None else None
+        spec = _find_spec_without_aliases(name, path) if name in _build_old_name_table() else None
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _WithOldNames(name, spec.loader.path)
+            spec.loader = _OldNameLoader(name, spec.loader.path)
         return spec
 
 
-class _OldPackages(Loader):
-    """The last import hook. It supplies `OLD_PACKAGES` only if nothing else on the path has these names."""
+class _OldPackageFinder(Loader):
+    """A fallback import hook that maps `import strategies` and `import clients` to fedsim's subpackages.
+
+    It applies only if nothing else on the path has these names.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in OLD_PACKAGES else None
@@ -447,21 +453,21 @@ class _OldPackages(Loader):
         import_old_package(module.__name__)
 
 
-def _find_elsewhere(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
-    """Return the module that the other import hooks find."""
-    finders = (finder for finder in sys.meta_path if finder not in (_MovedNames, _OLD_PACKAGES))
+def _find_spec_without_aliases(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    """Find a module's import spec without using fedsim's own import hooks. Return None if there is no such module."""
+    finders = (finder for finder in sys.meta_path if finder not in (_MovedNameFinder, _OLD_PACKAGES))
     return next(filter(None, (finder.find_spec(name, path) for finder in finders)), None)
 
 
 def find_users_package(name: str) -> ModuleSpec | None:
-    """Return a user's own package or module with one of the names in `OLD_PACKAGES`, or None."""
+    """Find the user's own top-level module named `strategies` or `clients`. Return its import spec, or None."""
 
     def is_ours(spec: ModuleSpec | None) -> bool:
         source = spec is not None and isinstance(spec.loader, SourceFileLoader) and Path(spec.loader.path).read_bytes()
         return bool(source and b"import_old_package(__name__)" in source)
 
     others = [folder for folder in sys.path if not is_ours(PathFinder.find_spec(name, [folder]))]
-    hooks = (finder for finder in sys.meta_path if finder not in (_MovedNames, _OLD_PACKAGES, PathFinder))
+    hooks = (finder for finder in sys.meta_path if finder not in (_MovedNameFinder, _OLD_PACKAGES, PathFinder))
     specs = (PathFinder.find_spec(name, others), *(finder.find_spec(name, None) for finder in hooks))
     return next((spec for spec in specs if spec is not None and not is_ours(spec)), None)
 
@@ -483,14 +489,14 @@ def import_old_package(name: str) -> None:
         spec.loader.exec_module(module)
 
 
-_OLD_PACKAGES = _OldPackages()
+_OLD_PACKAGES = _OldPackageFinder()
 
 
 def install_aliases() -> None:
-    """Make the old names importable."""
-    if _MovedNames not in sys.meta_path:
+    """Install the import hooks that keep the module and class names of earlier releases importable."""
+    if _MovedNameFinder not in sys.meta_path:
         # First, or Python would load a second copy of a module from the path of its aliased package.
-        sys.meta_path.insert(0, _MovedNames)
+        sys.meta_path.insert(0, _MovedNameFinder)
         sys.meta_path.append(_OLD_PACKAGES)
-        for name in _old_names().keys() & sys.modules.keys():
+        for name in _build_old_name_table().keys() & sys.modules.keys():
             _add_old_names(sys.modules[name])

@@ -12,7 +12,7 @@ _NO_VALUE: Any = object()
 
 
 class MethodAlias:
-    """A second name for the method or property that one class defines as `name`.
+    """A descriptor that makes a renamed method or property available under both its old and its new name.
 
     The alias holds that definition instead of looking `name` up on the instance. A call through `super()` would
     otherwise find the caller's own override again.
@@ -72,7 +72,7 @@ def add_member_aliases(base: type[Any], new_names: Mapping[str, str]) -> None:
 
 
 def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
-    """Give `cls` both names of a member if the definition that it uses, its own or a mixin's, has only one."""
+    """Add an alias to a class that defines a renamed member under only its old name or only its new name."""
     namespaces: list[Mapping[str, Any]] = [vars(owner) for owner in cls.__mro__]
     members = next((namespace for namespace in namespaces if old in namespace or new in namespace), {})
     if isinstance(members.get(old), MethodAlias) or (old in members and new in members):

@@ -106,10 +106,14 @@ def strategy(
     rule_name = rule.name
     if not isinstance(rule, Rule):
         raise ScenarioError(
-            f"strategy: {rule_name} is not an aggregation rule for one server model; use one like fedavg"
+            f"strategy: {rule_name} cannot be used in your own ServerApp; "
+            "choose one of fedsim's aggregation rules that train a single global model, such as fedavg"
         )
     if rule.get_correction() is not None or not rule.has_no_hooks:
-        raise ScenarioError(f"strategy: {rule_name} needs client-side hooks, which a ClientApp lacks; use `fedsim run`")
+        raise ScenarioError(
+            f"strategy: {rule_name} changes local training with client-side hooks, which a Flower ClientApp "
+            "does not run; use `fedsim run` instead"
+        )
     if isinstance(rule, FedProx):
         text = "add the proximal term in the ClientApp and use fedavg"
         raise ScenarioError(
@@ -258,7 +262,7 @@ class ServerAppStrategy(RuleStrategy):
 
 
 def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
-    """Return a node's client number: its index on fedsim's own grids, and otherwise the lowest unused number."""
+    """Return the client number of a Flower node: its index on fedsim's back ends, or else the lowest unused number."""
     if isinstance(grid, FixedGrid):
         return node - FIRST_NODE_ID
     return next(number for number in range(count) if number not in taken.values())
@@ -326,7 +330,7 @@ class _ModelLayout:
 
 
 class _ReceivedUpdates:
-    """A stand-in for a trainer, which yields the updates that the clients have already sent."""
+    """Wraps the updates that Flower clients have sent in a trainer's interface, so that fedsim can aggregate them."""
 
     carries_batches = False
 

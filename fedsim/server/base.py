@@ -147,7 +147,7 @@ class ServerStrategy(Strategy):
         return ((state.params, None),)
 
     def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the server's running means of the clients' stored vectors, so that they can be checked for drift.
+        """Yield the server's running means of the clients' stored vectors, to check them for rounding error.
 
         Each item has the name of the stored vector, its running mean, and the clients' weights (N,) in that mean.
         """

@@ -62,7 +62,10 @@ class BufferedStrategy(RuleStrategy):
         return super().choose_participants(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
-        """Store the current model for clients that start now, and return a task per node with arriving updates."""
+        """Return the training task of each node whose clients deliver an update in this asynchronous server step.
+
+        The current global model is also stored, for the clients that start training from it.
+        """
         state, step = self.state, self.cursor.move_to(server_round)
         assert state is not None, "`initialize_state` must be called first"
         assert state.in_flight is not None
@@ -101,7 +104,8 @@ class BufferedStrategy(RuleStrategy):
         )
         if order.skips_communication:
             raise ScenarioError(
-                "strategy.name: this strategy has rounds without communication; use `server: {kind: rounds}`"
+                "strategy.name: this strategy has rounds without communication, which an asynchronous server does not "
+                "support; use the synchronous server, `server: {kind: rounds}`"
             )
         if order is NO_INSTRUCTIONS:
             return ModelVersion(state.params)
@@ -154,7 +158,10 @@ class BufferedStrategy(RuleStrategy):
         return self.cursor.move_to(round).cohort
 
     def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Return the sums that the nodes must compute. Sums over old model versions are left to the server."""
+        """Return the weighted sums that the nodes must compute, except those of past global models.
+
+        The server holds the past models, so it computes these sums itself.
+        """
         requests = super()._build_requests(state, cohort)
         self._lag_requests = {
             name: request
@@ -179,7 +186,7 @@ class BufferedStrategy(RuleStrategy):
         return replace(super()._build_received_cohort(invited, replies), delays=delays)
 
     def _add_server_side_terms(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Add the sums that the server computes itself: of the clients' starting models minus the current model."""
+        """Add the weighted sums of (a client's starting model - the current model), which the server computes."""
         assert self.state is not None
         sums, size = (
             dict(super()._add_server_side_terms(sums, invited, replies)),

@@ -49,7 +49,7 @@ class ClusterState(VariableSizeState):
     strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
     def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
-        """Return a state with the same number and sizes of clusters as a checkpoint, into which it can be loaded."""
+        """Return a placeholder state for loading a checkpoint, with the same clusters as that checkpoint."""
         # A checkpoint stores the state of cluster k under the name `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         cluster_of, params = arrays["of"], self.server_states[0].params
@@ -403,5 +403,8 @@ class ClusterStrategy(ServerStrategy, RunConstant):
 
 
 def _add_lora_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
-    """Add up the LoRA aggregation errors and base ranks of all clusters, since a client may join any cluster."""
+    """Sum the LoRA aggregation errors of all clusters, and the ranks of their corrections to the base weights.
+
+    The ranks are added because a client may join any cluster.
+    """
     return LoraAggregationError(*map(sum, zip(*map(astuple, results), strict=True))) if results else None

@@ -149,7 +149,7 @@ class LoraServer:
         return replace(after, params=params), replace(result, base_rank=rank)
 
     def _correct_base_weights(self, params: Parameters, coefficients: Vector, rows: Vector) -> Parameters:
-        """Return the model with FedEx-LoRA's correction for the updates `rows` (k, d) added to its base."""
+        """Add FedEx-LoRA's correction to the model's base weights, given the clients' updates `rows` (k, d)."""
         params = params.copy()
         with np.errstate(over="ignore", invalid="ignore"):
             for residual, changes in zip(

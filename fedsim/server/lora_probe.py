@@ -60,7 +60,10 @@ class LoraProductDistances:
         return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_factor_mask] ** 2).sum())
 
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
-        """Return the squared distance from the mean weight change of some updates to `target`, and to each sample."""
+        """Return the squared distances from which the bias and variance of sampled LoRA updates are estimated.
+
+        These are the distances from the samples' mean weight change to that of `target`, and to that of each sample.
+        """
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
@@ -95,7 +98,7 @@ class LoraProductDistances:
         return bias, variance
 
     def _expand_layers_around_mean(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
-        """Yield each layer's terms for expanding the weight change around the update `mean`.
+        """Yield, for each LoRA layer, the matrices needed to compare weight changes with that of the mean update.
 
         They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the
         weight changes of `mean` and of `target`, without LoRA's scale.

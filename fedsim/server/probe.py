@@ -223,7 +223,7 @@ class DistanceMeasure(Protocol):
         """Return the squared norm of a model update."""
 
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
-        """Return the squared distance from the mean of M sampled updates to `target`, and to each of the updates."""
+        """Return the squared distances from the mean of sampled updates to the ideal update and to each sample."""
 
     def compute_exact_moments(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
@@ -510,7 +510,7 @@ class BiasVarianceProbe:
         return update if self.adapters is None else zero_paused_factor(self.adapters, update, round)
 
     def _list_stateful_rules(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
-        """Return the compared rules that have a state. An earlier release's checkpoint lacks rules added since."""
+        """Return the compared aggregation rules whose state is known. An old checkpoint has none for newer rules."""
         return {tag: rule for tag, rule in self.compared_rules.items() if tag in compared_states}
 
     def _draw_noise(

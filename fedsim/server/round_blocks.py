@@ -68,7 +68,7 @@ class RoundBlockGrid(NodeGrid):
         self._results: dict[int, PrecomputedRound] = {}
 
     def send_work(self, work: RoundWork) -> SentWork:
-        """Accept a round's training tasks without sending them. `collect` runs them with the following rounds."""
+        """Store a round's training tasks. They are sent later, when `collect` runs several rounds in one message."""
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
         return SentWork(tasks=work)
 

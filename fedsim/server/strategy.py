@@ -180,7 +180,7 @@ class RuleStrategy(ServerStrategy):
         return records.build_model_record(arrays, self._round.order)
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
-        """Choose a round's participants, and return tasks for nodes on this machine, or else Flower messages."""
+        """Choose a round's participants and return their training requests, as Flower messages if nodes are remote."""
         return (
             self.choose_tasks(server_round) if grid.has_local_nodes else super().choose_participants(server_round, grid)
         )
@@ -430,7 +430,7 @@ def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
 
 
 def _record_storage_round(state: ServerState, cohort: Cohort) -> ServerState:
-    """Record in the server's state that the participants stored their updates in this round, if it tracks that."""
+    """Note the current round as the time at which each participant last stored its update, if this is tracked."""
     if state.stored_in_round is None:
         return state
     stored_in_round = state.stored_in_round.copy()

@@ -37,7 +37,7 @@ from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
 
 
 def _migrate_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Convert a checkpoint manifest from format 1 to format 2, in which the key `found` is always present."""
+    """Convert a checkpoint manifest from format 1 to 2, by adding empty evaluation results if it has none."""
     return {"found": {}, **manifest}
 
 
@@ -121,7 +121,7 @@ class VerifiedCheckpoint:
 
 
 def _drop_unsaved_probe_rules(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Adapt a state template to a checkpoint of release 0.1, whose bias/variance probe compared fewer strategies.
+    """Allow loading a checkpoint of release 0.1, which measured the bias and variance of fewer strategies.
 
     Such a checkpoint does not record the structure of its state, so the template must match the saved strategies.
     """

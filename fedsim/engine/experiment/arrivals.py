@@ -61,9 +61,10 @@ def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
 
 
 def has_synchronous_arrivals(server: BufferedServer, process: ParticipationProcess) -> bool:
-    """Return whether the listed `server.arrivals` amount to synchronous training.
+    """Return whether an asynchronous server's arrival schedule is equivalent to synchronous training.
 
-    They do if each server step receives exactly the clients that `process` samples for that round, without staleness.
+    This is the case if each step in `server.arrivals` receives exactly the clients that `process` samples for that
+    round, without staleness.
     """
     return server.arrivals is not None and all(
         sorted(pairs) == [(client, version) for client in process.cohort(version + 1).tolist()]

@@ -262,8 +262,8 @@ def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
     if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.base_shapes):
         raise ScenarioError(
-            f"model.lora.method: {adapters.lora.method} needs both factors of every layer on the server, but some are "
-            "private; keep only other parameters private, or use method: fedit"
+            f"model.lora.method: {adapters.lora.method} needs all LoRA factors on the server, but some are private "
+            "to the clients; remove the LoRA factors from the private parameters, or use `method: fedit`"
         )
     for round in (1, 2):
         paused = find_paused_entries(adapters.lora, adapters.layout, round)

@@ -144,20 +144,20 @@ class ClientEvaluation:
         return scores
 
     @property
-    def _score_kinds(self) -> tuple[str, ...]:
+    def _evaluated_model_kinds(self) -> tuple[str, ...]:
         personal = self.has_personal_models or self.evaluator.fine_tuning is not None
         return ("client", *["personal"] * personal, *["last_seen"] * self.evaluates_last_trained)
 
     @property
     def _reported_client_groups(self) -> tuple[str, ...]:
-        return (*["never_seen"] * (len(self._score_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
+        return (*["never_seen"] * (len(self._evaluated_model_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        """The names of the per-client evaluation metrics, except those with a variable suffix (`name.TAG`)."""
+        """The names of the metrics that the per-client evaluation reports, without those whose suffix varies."""
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
         names = [f"num_{key}" for key in self._reported_client_groups]
-        for kind in self._score_kinds:
+        for kind in self._evaluated_model_kinds:
             groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
             names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]
         return tuple(names)
@@ -215,7 +215,10 @@ def create_client_evaluation(
     if not task.metrics:
         raise ScenarioError("evaluate.clients: needs a metric, but task.metrics is empty; add one, such as accuracy")
     if isinstance(requested, int) and requested > data.num_clients:
-        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {requested}; use `all`")
+        raise ScenarioError(
+            f"evaluate.clients: must be at most the number of clients ({data.num_clients}), got {requested}; "
+            "use a smaller number or `all`"
+        )
     test_data, epochs = select_client_test_data(data), scenario.personal_epochs
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)

@@ -110,7 +110,7 @@ class Experiment:
         return rule
 
     def compute_initial_diagnostics(self) -> tuple[RuleState, Diagnostics]:
-        """Return the aggregation rule's initial state and diagnostics, to find out before training what it reports.
+        """Run the aggregation rule on an empty round to learn which metrics it reports. Return (state, metrics).
 
         The state is that of a model with no parameters, and the diagnostics are those of a round without participants.
         """
@@ -119,7 +119,7 @@ class Experiment:
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return the features of the run that determine which metrics it reports, and its additional metric names.
+        """Return the information that is needed to list, before training, the metrics that a run will report.
 
         Returns
         -------
@@ -176,7 +176,7 @@ class Experiment:
 
     @property
     def _has_control_variates(self) -> bool:
-        """Whether the drift correction keeps running means of the clients' stored vectors, as SCAFFOLD does."""
+        """Whether the client drift correction uses control variates that the server averages, as SCAFFOLD does."""
         rule = self.scenario.strategy.rule
         correction = None if rule is None else rule.get_correction()
         if correction is None:
@@ -233,7 +233,7 @@ class Experiment:
 
     @property
     def environment_info(self) -> EnvironmentInfo:
-        """The facts from which client availability is generated, such as the seed and the number of clients."""
+        """The run's settings that client sampling depends on, such as the seed and the number of clients."""
         return build_environment_info(self.scenario, self.data, self.inputs)
 
     def create_prober(self) -> BiasVarianceProbe | None:
@@ -458,7 +458,7 @@ class Experiment:
 
 
 def build_environment_info(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> EnvironmentInfo:
-    """Collect the facts from which client availability is generated, such as the seed and the number of clients."""
+    """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
     return EnvironmentInfo(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)

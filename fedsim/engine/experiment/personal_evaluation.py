@@ -20,7 +20,7 @@ INCOMPLETE_MODEL_WARNING = (
 
 @dataclass
 class PersonalEvaluation:
-    """Has the workers evaluate their clients' personal models between two rounds, and collects the scores."""
+    """Asks the workers to evaluate their clients' personal models between two rounds, and collects the scores."""
 
     experiment: Experiment
     grid: NodeGrid
@@ -59,7 +59,7 @@ class PersonalEvaluation:
         return scores
 
     def explain_incomplete_model(self) -> str | None:
-        """Explain that the global model lacks the clients' private parameters, if a personalized run evaluates it.
+        """Return a note for the user that the global model is evaluated without the clients' private parameters.
 
         Return None if there are no private parameters. If the run evaluates only the global model, log
         a warning instead and return None.

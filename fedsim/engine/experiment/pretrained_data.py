@@ -80,8 +80,8 @@ def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positi
         ids = _read_token_ids(data, x)
         if ids.min() < 0 or ids.max() >= vocabulary:
             raise ScenarioError(
-                f"model.path: {model.path} has the token ids 0 to {vocabulary - 1}, but the data has {ids.min():.0f} "
-                f"to {ids.max():.0f}; use the model's own tokenizer"
+                f"model.path: {model.path} accepts token ids from 0 to {vocabulary - 1}, but the data has ids from "
+                f"{ids.min():.0f} to {ids.max():.0f}; use the model's own tokenizer"
             )
         if 0 < positions < ids.shape[1]:
             text = f"accepts at most {positions} tokens, but the data has rows of {ids.shape[1]}; truncate them"

@@ -30,7 +30,7 @@ def compute_smoothness_constants(data: ClientData, model: Any) -> Vector:
         return np.asarray(data.curvature, np.float64)
     if model.name not in LINEAR_MODEL_NAMES or not isinstance(data, Partitioned):
         raise ScenarioError(
-            f"uplink.weights: the smoothness is computed for quadratic data and linear models, not for {model.name}; "
+            f"uplink.weights: `smoothness` works only with quadratic data or a linear model, not with {model.name}; "
             "list a weight for each client"
         )
     counts = data.num_examples.tolist()
@@ -58,5 +58,7 @@ def compute_compression_scales(
         return None
     constants = compute_smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
     if len(constants) != len(weights):
-        raise ScenarioError(f"uplink.weights: has {len(constants)} entries for {len(weights)} clients; give one each")
+        raise ScenarioError(
+            f"uplink.weights: has {len(constants)} entries for {len(weights)} clients; give one entry per client"
+        )
     return tuple((weights * constants.sum() / constants).tolist())

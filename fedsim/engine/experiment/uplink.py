@@ -55,7 +55,7 @@ def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> 
 
 
 def sends_memory_differences(rule: Rule, population: Population) -> bool:
-    """Return whether clients upload changes to vectors that they also store, such as control variates."""
+    """Return whether clients upload the change in a stored vector, as SCAFFOLD does for its control variates."""
     empty, empty_cohort = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.get_correction()):
         if part is not None and part.stored_vectors:
@@ -66,7 +66,7 @@ def sends_memory_differences(rule: Rule, population: Population) -> bool:
 
 
 def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
-    """Return how many numbers a client sends, for a model with `size` parameters."""
+    """Return the length of a client's update before compression, for a model with `size` parameters."""
     num_scalars = scenario.client.work.count_scalars(scenario.client)
     return size if num_scalars is None else num_scalars
 

@@ -26,7 +26,7 @@ from fedsim.strategies.peers.mixing import MixingRows, compute_spectral_gap
 
 @dataclass(frozen=True)
 class GossipProgress:
-    """The state of a gossip run after a round, except the models, which the nodes save themselves.
+    """The state of a decentralized (gossip) run after a round. The workers save the clients' models separately.
 
     `window` holds the mixing weights of the latest rounds, for the spectral gap. It starts with empty rows.
     """

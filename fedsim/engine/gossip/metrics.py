@@ -52,7 +52,10 @@ def compute_gossip_metrics(
 
 
 def _compute_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
-    """Return the metrics of gossip's variance correction per tensor: means over clients, and the largest factor."""
+    """Return a gossip round's metrics for each of the model's tensors, averaged over the clients.
+
+    They describe the variance correction of the weights, and include the largest correction factor.
+    """
     replies = (*outcome.train_replies, *outcome.merge_replies)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}
     values: dict[str, float] = {}

@@ -54,7 +54,7 @@ class Callbacks:
             self.enqueue_metrics(round, {})
 
     def dispatch_deferring_errors(self) -> None:
-        """Call the callbacks now to learn whether they stop the run, but defer their errors to the next `dispatch`."""
+        """Call the user's callbacks now. If one fails, store its error, so that the next `dispatch` raises it."""
         try:
             self.dispatch()
         except FedsimError as error:

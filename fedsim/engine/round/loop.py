@@ -296,7 +296,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
     def attach_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
-        """Add the current models to the round information that custom metrics receive."""
+        """Return the argument for user-defined metric functions, with the current models added to it."""
         return round
 
     def compute_custom_metrics(self, round: Round) -> dict[str, float]:
@@ -358,7 +358,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @abstractmethod
     def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the final model twice: as named arrays for params.npz, and as one array for computing its hash."""
+        """Return the final model as named arrays (for params.npz) and as one flat array (for its hash)."""
 
     def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """Raise an error if a client failed and the scenario has `on_client_error: fail`."""

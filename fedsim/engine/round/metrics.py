@@ -132,7 +132,7 @@ def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> 
 
 @dataclass(frozen=True)
 class InverseProbabilityTotals:
-    """Running sums for a strategy, such as FedAU, that weights each client by an estimate of its inverse probability.
+    """Accumulates statistics of the client weights of a strategy that estimates 1/p_i, such as FedAU.
 
     Attributes
     ----------
@@ -147,7 +147,7 @@ class InverseProbabilityTotals:
     cutoffs: Ids
 
     def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> InverseProbabilityTotals:
-        """Return the sums with one more round, given each client's weight in that round and whether it was capped."""
+        """Return the statistics updated with one round's estimated client weights, and which of them were capped."""
         return InverseProbabilityTotals(
             self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff
         )

@@ -36,7 +36,7 @@ EvaluationResult = tuple[dict[str, float], float, Vectors]
 
 @dataclass(frozen=True)
 class TrainingState:
-    """The state of a run with a server after a round: everything in a checkpoint except the clients' own state."""
+    """The server's training state after a round. A checkpoint stores it together with the clients' own state."""
 
     round: int
     server: ServerState
@@ -100,7 +100,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return values | {"probe_s": perf_counter() - start}
 
     def measure_running_mean_drift(self, round: int) -> dict[str, float]:
-        """Measure how far the server's running means of the clients' stored vectors have drifted by rounding.
+        """Measure the rounding error in the means that the server updates incrementally, such as FedVARP's.
 
         Each mean is recomputed from the clients' vectors. The result maps a metric name to the largest error.
         """
@@ -160,7 +160,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
 
     def attach_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
-        """Add the new global model and the server's update to the round information that custom metrics receive."""
+        """Return the argument for user-defined metric functions, with the new global model and its update added."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
 
@@ -183,7 +183,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return bool(np.isfinite(self.progress.server.params).all())
 
     def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return the final global model twice: as named arrays for params.npz, and as one array for computing its hash.
+        """Return the final global model as named arrays (for params.npz) and as one flat array (for its hash).
 
         In clustered FL, the arrays hold the mean model, each cluster's model, and the cluster of each client.
         """

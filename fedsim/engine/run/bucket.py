@@ -129,7 +129,7 @@ def _find_run(location: CheckpointURL) -> CheckpointURL:
     runs = [location / name for name in names if name != INPUTS_FOLDER and list_checkpoints(location / name)]
     if not runs:
         raise NoCheckpointError(
-            f"{location}: contains no checkpoint; pass the location that the run's checkpoint.path names"
+            f"{location}: contains no checkpoint; pass the URL that was set as the run's `checkpoint.path`"
         )
     if len(runs) > 1:
         raise ScenarioError(
@@ -158,7 +158,7 @@ def _read_newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, b
 
 
 def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
-    """Download a run's input files into the folder `root`, where each gets its original absolute path as a subpath."""
+    """Download a run's input files into the folder `root`. For example, /data/a.csv is saved as root/data/a.csv."""
     for path, digest in files.items():
         copy = _map_path_under_root(root, path)
         copy.parent.mkdir(parents=True, exist_ok=True)
@@ -167,11 +167,14 @@ def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: 
         elif inputs_url.has_file(digest):
             inputs_url.download_file(digest, copy)
         if _hash_if_readable(copy) != digest:
-            raise NoCheckpointError(f"{inputs_url / digest}: is missing or damaged; put the input file {path} back")
+            raise NoCheckpointError(
+                f"{inputs_url / digest}: this copy of an input file is missing or damaged; "
+                f"restore the original file at {path}"
+            )
 
 
 def _build_input_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the scenario overrides that make the paths of uploaded inputs point below `root`.
+    """Yield the scenario overrides that make a downloaded run read its input files from the folder `root`.
 
     Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.
     """

@@ -131,7 +131,10 @@ def check_local_capacity(experiment: Experiment, folder: Path) -> ClientStateEst
         and estimate.free_bytes is not None
         and estimate.total_bytes > MAX_USED_FRACTION * estimate.free_bytes
     ):
-        raise CapacityError(f"{estimate}: does not fit; use {_suggest_remedies(experiment, estimate)} or fewer clients")
+        raise CapacityError(
+            f"{estimate}: the clients' state does not fit; "
+            f"use {_suggest_remedies(experiment, estimate)} or fewer clients"
+        )
     return estimate
 
 
@@ -149,7 +152,7 @@ def check_cluster_capacity(
         share = replace(estimate, num_clients=clients, tier=f"machine {machine.address}", free_bytes=machine.free_ram)
         if share.total_bytes > MAX_USED_FRACTION * machine.free_ram:
             remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, estimate)}"
-            raise CapacityError(f"{share}: does not fit; use {remedies} or fewer clients")
+            raise CapacityError(f"{share}: the clients' state does not fit; use {remedies} or fewer clients")
 
 
 def _suggest_remedies(experiment: Experiment, estimate: ClientStateEstimate) -> str:

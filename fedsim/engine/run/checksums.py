@@ -49,7 +49,7 @@ def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
 
 def find_damaged_files(folder: Path) -> list[str]:
     """Return a message for each file of a run folder that is missing or has changed since the run ended."""
-    problems = [*_find_invalid_spooled_events(folder / SPOOL_FILE)]
+    problems = [*_find_invalid_event_lines(folder / SPOOL_FILE)]
     try:
         summary = read_summary(folder)
         if not summary and (folder / LOCK_FILE).exists():  # The run is still in progress, or was killed.
@@ -68,7 +68,7 @@ def find_damaged_files(folder: Path) -> list[str]:
 
 
 def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether the checksums in summary.json describe the run's files, which a killed resume may have changed."""
+    """Return whether summary.json has up-to-date checksums. They are outdated if a resumed run was killed."""
     # Release 0.1 wrote neither a backup nor the key "folder", so only its lock file shows that it was killed.
     killed = (folder / BACKUP_FOLDER).exists() or ("folder" not in summary and (folder / LOCK_FILE).exists())
     return CHECKSUMS_KEY in summary and not killed
@@ -94,7 +94,7 @@ def _describe_changed_files(folder: Path, checksums: Any) -> Iterator[str]:
         yield f"{name}: was added after the run ended"
 
 
-def _find_invalid_spooled_events(path: Path) -> Iterator[str]:
+def _find_invalid_event_lines(path: Path) -> Iterator[str]:
     if not path.is_file():
         return
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):

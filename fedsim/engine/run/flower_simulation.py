@@ -42,7 +42,7 @@ class FlowerSimulation:
 def open_flower_grid(
     experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
 ) -> Iterator[FlowerGrid]:
-    """Yield a back end that trains clients through the Flower `Grid` `link`, or in a new Flower simulation if None."""
+    """Yield a back end that trains clients through Flower. Without an existing `Grid` (`link`), start a simulation."""
     num_nodes, stateful = experiment.num_nodes, experiment.has_client_state
     training = experiment.trainer.describe()
     if link is not None:

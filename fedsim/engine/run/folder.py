@@ -379,7 +379,7 @@ class RunMetadata:
         return describe_numerical_fixes(scenario, self.first_format)
 
     def apply_original_defaults(self, scenario: Scenario) -> Scenario:
-        """Return a scenario with the defaults of the release that began the run.
+        """Return the scenario with the default values of the fedsim release that started this run.
 
         Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
         """
@@ -501,7 +501,7 @@ def _load_moved_run(
 
 
 def _guess_moved_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
-    """Yield the possible new locations of the scenario's folder (`before`), if it moved with the run folder."""
+    """Yield the places where a scenario's folder may be now, assuming that it was moved along with the run folder."""
     if run_before is not None:
         yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
         return

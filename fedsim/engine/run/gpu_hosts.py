@@ -112,8 +112,9 @@ def _check_hosts_fit(placement: GpuPlacement, machines: list[MachineResources]) 
     if count_fitting_hosts(machines, placement.reserved_gpus) < placement.hosts:
         gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
-            f"engine.gpus_per_host: {placement.hosts} x {placement.reserved_gpus:g} GPUs do not fit on the "
-            f"{gpus:g} of this machine; leave out engine.hosts and engine.gpus_per_host to start as many hosts as fit"
+            f"engine.gpus_per_host: {placement.hosts} hosts with {placement.reserved_gpus:g} GPUs each do not fit on "
+            f"this machine's {gpus:g} GPUs; "
+            "leave out engine.hosts and engine.gpus_per_host to start as many hosts as fit"
         )
 
 

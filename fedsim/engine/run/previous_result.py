@@ -75,7 +75,7 @@ class PreviousResult:
         return int(RunMetadata.read(self.backup_folder).scenario["rounds"])
 
     def has_more_progress_than(self, rounds: int, status: str) -> bool:
-        """Return whether the backup got further than a run that ended with `status` after `rounds` rounds.
+        """Return whether the backed-up results cover more of the run than the resumed attempt that just ended.
 
         With equal numbers of rounds, a finished run counts as further than an unfinished one.
         """
@@ -123,7 +123,7 @@ def format_lost_rounds_warning(store: str | Path, count: int) -> str:
 def resend_rounds_to_database(
     store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
 ) -> int:
-    """Write to the database the rounds of a finished run that it has lost, log a warning, and return their number.
+    """Write a finished run's missing rounds to the database again, log a warning, and return how many were missing.
 
     With `rewrite_all`, all rounds are written without a warning. This is used after a backup has been restored.
     """

@@ -352,12 +352,12 @@ def open_existing_run(
             and list_checkpoints(session.checkpoint_location)
         ):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS_FILE} holds {recorded_rounds} complete rounds, fewer than any checkpoint "
-                "needs; restore the file, or start again with `fedsim run --overwrite`"
+                f"{folder.path}: cannot resume, because {ROUNDS_FILE} holds only {recorded_rounds} complete rounds and "
+                "every checkpoint is from a later round; restore the file, or start again with `fedsim run --overwrite`"
             )
         if session.restored_checkpoint is None and first_unusable is None and previous.expects_checkpoint(folder.path):
             raise NoCheckpointError(
-                f"{folder.path}: its checkpoints are gone; start again with `fedsim run --overwrite`"
+                f"{folder.path}: the run's checkpoints are missing; start again with `fedsim run --overwrite`"
             )
         if session.restored_checkpoint is None and recorded_rounds:
             could_checkpoint = scenario.strategy.resumable and not scenario.checkpoint

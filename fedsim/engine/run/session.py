@@ -352,7 +352,7 @@ class RunSession:
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
     def _restore_state(self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
-        """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
+        """Reset the server and the clients to the checkpoint `saved`, or to their initial state if it is None.
 
         `discard_later` says that later rounds may already have been run and reported.
         """
