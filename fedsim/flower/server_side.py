@@ -107,7 +107,7 @@ def strategy(
     if not isinstance(rule, Rule):
         raise ScenarioError(
             f"strategy: {rule_name} cannot be used in your own ServerApp; "
-            "choose one of fedsim's aggregation rules that train a single global model, such as fedavg"
+            "choose one of fedsim's aggregation rules that train a single server model, such as fedavg"
         )
     if rule.get_correction() is not None or not rule.has_no_hooks:
         raise ScenarioError(
