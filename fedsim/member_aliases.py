@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from functools import wraps
@@ -81,9 +82,9 @@ def _add_missing_name(cls: type[Any], old: str, new: str) -> None:
     value = members.get(defined, _NO_VALUE)
     if defined == old and isfunction(value):
         # fedsim passes keyword arguments by their current names, but this override expects the old ones.
-        for old_keyword, new_keyword in getattr(getattr(cls, new, None), "old_keywords", {}).items():
-            if old_keyword in signature(value).parameters:
-                value = _accept_old_keyword(value, new_keyword, old_keyword)
+        renamed = ChainMap(*(getattr(namespace.get(new), "old_keywords", {}) for namespace in namespaces))
+        for old_keyword in renamed.keys() & signature(value).parameters.keys():
+            value = _accept_old_keyword(value, renamed[old_keyword], old_keyword)
     is_method = isinstance(value, property) or isroutine(value)
     type.__setattr__(cls, missing, (MethodAlias if is_method else AttributeAlias)(defined, value))
 
