@@ -24,7 +24,7 @@ import numpy as np
 
 from fedsim.clients.client_evaluation import LAST_SEEN, compute_trained_models
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import UpdateDelivery
+from fedsim.clients.delivery import ValidatingTrainer
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import COMPLETED_ROUNDS, Node, StartedTask
@@ -101,7 +101,7 @@ class BufferedNode(Node):
         """Accept the task of one asynchronous server step. The training itself happens in `finish_task`."""
         if task.buffered is None:
             return super().begin_task(task)
-        return StartedTask(self, task, UpdateDelivery(self.trainer, None, task.params, _NO_CLIENTS, task.round), 0.0)
+        return StartedTask(self, task, ValidatingTrainer(self.trainer, None, task.params, _NO_CLIENTS, task.round), 0.0)
 
     def finish_task(self, started: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the jobs of one asynchronous server step, and return the requested sums of the updates that arrive."""
@@ -174,7 +174,7 @@ class BufferedNode(Node):
                     clients[first : first + self.trainer.clients_per_call],
                 )
                 instructions = work.instructions.get(lane[0].version, NO_INSTRUCTIONS)
-                delivery = UpdateDelivery(
+                delivery = ValidatingTrainer(
                     self.trainer,
                     None,
                     self._gather_models(lane, work.models),

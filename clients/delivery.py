@@ -47,7 +47,7 @@ class DeliveryResult:
 
 
 @dataclass
-class UpdateDelivery:
+class ValidatingTrainer:
     """Trains some clients for one round, and passes on only the valid updates.
 
     A client is reported as a failure if it raises an error, takes longer than `timeout_s`, or returns NaN or infinity.

@@ -24,7 +24,7 @@ from fedsim.clients.client_evaluation import (
 )
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import ChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.hooks import ClientHookRunner
@@ -147,7 +147,7 @@ class Node:
         """
         began = perf_counter()
         task = self._begin_round(task)
-        delivery = UpdateDelivery(
+        delivery = ValidatingTrainer(
             self.trainer,
             self.faults,
             task.params,
@@ -631,7 +631,7 @@ class StartedTask:
 
     node: Node
     task: Task
-    delivery: UpdateDelivery
+    delivery: ValidatingTrainer
     seconds: float
 
     @cached_property

@@ -14,8 +14,8 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
-from fedsim.clients.custom.kernel import CustomKernel, CustomWorkFactory, CustomWorkInputs
-from fedsim.clients.custom.model import VectorizedModule
+from fedsim.clients.custom.kernel import CustomKernel, CustomTrainingFactory, CustomWorkInputs
+from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.device_arrays import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
@@ -100,7 +100,7 @@ class Trainer:
         seed: int,
         device: str = "cpu",
         loss: Loss | None = None,
-        custom_work: CustomWorkFactory | None = None,
+        custom_work: CustomTrainingFactory | None = None,
     ) -> None:
         if (config.training_kernel_name == "quadratic") != isinstance(data, QuadraticData):
             raise ScenarioError("model.name: the model `point` requires `dataset: quadratic`, and vice versa")
@@ -139,10 +139,10 @@ class Trainer:
         self._full_batch_trainer: Trainer | None = None
         self._examples: ExampleSource | None = None
         self._fisher_module: torch.nn.Module | None = None
-        self._loaded: VectorizedModule | None = None
+        self._loaded: FlatVectorModule | None = None
         self._module_buffers: ModuleBuffers | None = None
         if config.is_custom_module or custom_work is not None:
-            self._loaded = VectorizedModule(
+            self._loaded = FlatVectorModule(
                 module,
                 self.layout,
                 config.buffer_mode,

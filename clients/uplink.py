@@ -110,7 +110,7 @@ class UplinkCompressor:
                 corrected[positions] += old  # Send the previous error along.
                 decoded = self._compress_rows(name, clients, corrected, contract=True)
                 self.pending_errors[ERROR_MEMORY_PREFIX + name] = corrected - decoded
-        if name == DELTA:  # `UpdateDelivery` computes the same statistic before compression.
+        if name == DELTA:  # `ValidatingTrainer` computes the same statistic before compression.
             decoded = decoded if self.sent_mask is None else np.where(self.sent_mask, decoded, np.float32(0.0))
             self.squared_norm_sum += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
         return decoded

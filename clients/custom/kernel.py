@@ -10,7 +10,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.custom.model import VectorizedModule
+from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -54,7 +54,7 @@ class CustomWorkInputs:
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
 
 
-class CustomWork(Protocol):
+class CustomTraining(Protocol):
     """Custom training code that has been loaded in a worker process and is ready to train clients."""
 
     def train(
@@ -69,17 +69,17 @@ class CustomWork(Protocol):
 
 
 @runtime_checkable
-class PersonalizingWork(Protocol):
+class PersonalizingTraining(Protocol):
     """Custom training code that can build a personalized model from the global model and a client's stored state."""
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
         """Return a client's personalized model as a flat vector, given the global model and its state after `round`."""
 
 
-class CustomWorkFactory(Protocol):
+class CustomTrainingFactory(Protocol):
     """A picklable description of custom training code. Each worker process calls `open` to load the code."""
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> CustomWork:
+    def open(self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> CustomTraining:
         """Load the custom training code for this model and dataset. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
@@ -91,12 +91,12 @@ class CustomKernel:
 
     name = "custom"
 
-    def __init__(self, work: CustomWork) -> None:
+    def __init__(self, work: CustomTraining) -> None:
         self._work = work
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
         """Return each client's personalized model, or `models` if the user's code has no `personalize` method."""
-        if not isinstance(self._work, PersonalizingWork):
+        if not isinstance(self._work, PersonalizingTraining):
             return models
         models = np.array(models)
         for row, client in enumerate(clients.tolist()):

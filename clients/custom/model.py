@@ -22,7 +22,7 @@ from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 
 
-class VectorizedModule:
+class FlatVectorModule:
     """Wraps an `nn.Module` so that it can be read and written as one flat vector: trainable parameters, then buffers.
 
     Parameters

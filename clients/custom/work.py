@@ -17,7 +17,7 @@ from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.custom.generators import seeded_generators
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
-from fedsim.clients.custom.model import VectorizedModule
+from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.custom.state_guard import forbid_shared_state_changes
 from fedsim.clients.custom.states import UnserializableStateError, deserialize_state, serialize_state
 from fedsim.clients.kernels import data_loading
@@ -39,7 +39,7 @@ RANDOM_KEY_TAG = 3
 
 
 @dataclass(frozen=True)
-class UserClassWorkFactory:
+class UserClassTrainingFactory:
     """A picklable description of a user's local training class, from which each worker process creates an instance.
 
     Attributes
@@ -56,12 +56,12 @@ class UserClassWorkFactory:
     codec: Codec | None = None
     recorded_scalars: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedWork:
+    def open(self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedTraining:
         """Create an instance of the user's training class, and wrap it so that it can train this model on this data."""
         if self.config.sends_scalars and model.layout.buffers.size:
             text = "this method sends scalars instead of a model, so it cannot send this model's buffers"
             raise ScenarioError(f"client.work: {text}; set model.buffers: frozen")
-        return _LoadedWork(
+        return _LoadedTraining(
             self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded_scalars
         )
 
@@ -86,7 +86,7 @@ class ClientBatches:
         seed: int,
         round: int,
         client: int,
-        model: VectorizedModule,
+        model: FlatVectorModule,
     ) -> None:
         ids = np.array([client], np.int64)
         self._model = model
@@ -138,13 +138,13 @@ class _QuadraticSource:
         return copy_to_tensor(x, self._device), copy_to_tensor(np.ascontiguousarray(curvature), self._device)
 
 
-class _LoadedWork:
+class _LoadedTraining:
     """Wraps an instance of the user's training class: calls it for each client, and validates what it returns."""
 
     def __init__(
         self,
         user_object: Any,
-        model: VectorizedModule,
+        model: FlatVectorModule,
         data: ClientData,
         work: LocalTrainingConfig,
         seed: int,

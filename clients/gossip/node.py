@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import FaultInjector, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.merge import (
     MergeInputs,
@@ -171,7 +171,7 @@ class GossipNode:
             delivered.append(lane.clients)
 
         completed_rounds = self.completed_rounds.copy()  # Update a copy, so that a retried lane draws the same batches.
-        outcome = UpdateDelivery(
+        outcome = ValidatingTrainer(
             self.trainer,
             self.faults,
             starts,

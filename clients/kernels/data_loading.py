@@ -116,7 +116,7 @@ def create_example_source(data: ClientData, device: torch.device) -> ExampleSour
     CapacityError : the dataset does not fit on the GPU.
     """
     if not isinstance(data, Partitioned) or isinstance(data, LazyData):
-        return GatheringSource(data, device)
+        return CpuExampleSource(data, device)
     try:
         return _DEVICE_DATASETS.get((id(data), device)) or _DEVICE_DATASETS.setdefault(
             (id(data), device), DeviceResidentSource(data, device)
@@ -128,7 +128,7 @@ def create_example_source(data: ClientData, device: torch.device) -> ExampleSour
         ) from error
 
 
-class GatheringSource:
+class CpuExampleSource:
     """Supplies training examples by reading them from the dataset on the CPU and copying each batch to the device."""
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
@@ -159,7 +159,7 @@ class GatheringSource:
 class DeviceResidentSource:
     """Supplies training examples from a copy of the whole dataset on the GPU. On a CPU, the dataset is not copied.
 
-    The results are bitwise identical to those of `GatheringSource`.
+    The results are bitwise identical to those of `CpuExampleSource`.
     """
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
@@ -257,7 +257,7 @@ def iterate_client_batches(
 
 def has_random_examples(source: ExampleSource) -> bool:
     """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
-    return isinstance(source, GatheringSource) and source.seeded_data is not None
+    return isinstance(source, CpuExampleSource) and source.seeded_data is not None
 
 
 class _BatchBlock(NamedTuple):
@@ -272,7 +272,7 @@ class _BatchBlock(NamedTuple):
 
 
 def _is_lazy_dataset(source: ExampleSource) -> bool:
-    return isinstance(source, GatheringSource) and isinstance(source.seeded_data, LazyData)
+    return isinstance(source, CpuExampleSource) and isinstance(source.seeded_data, LazyData)
 
 
 def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
@@ -288,7 +288,7 @@ def _load_blocks(
     source: ExampleSource, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Load and augment the examples of each block of clients and steps, as tensors (clients, examples, ...)."""
-    if isinstance(source, GatheringSource) and source.seeded_data is not None:
+    if isinstance(source, CpuExampleSource) and source.seeded_data is not None:
         loaded = map(source.to_tensors, _read_seeded_examples(source.seeded_data, blocks, batches))
     else:
         loaded = map(partial(_gather_rows, source, batches), blocks)

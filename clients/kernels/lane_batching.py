@@ -95,7 +95,7 @@ class Lane:
         return len(self.clients) >= self.capacity
 
 
-class CompositeKernel(ABC):
+class MultiPhaseKernel(ABC):
     """Local training that consists of several phases, each run by an ordinary kernel, as in personalization methods.
 
     Groups of clients can be joined into one batch if their kernels have the same `batching_key`.
@@ -217,7 +217,7 @@ class LaneResults:
     def _train_next_lanes(self, first: int) -> dict[int, LaneResult | Exception]:
         """Train as many groups of clients (lanes) in one batch as memory allows, starting at index `first`."""
         lane = self._lanes[first]
-        if isinstance(lane.kernel, CompositeKernel) and not lane.is_full:
+        if isinstance(lane.kernel, MultiPhaseKernel) and not lane.is_full:
             return self._train_personalized_lanes(first, lane.kernel)
         numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_joinable_lanes(first)
         if len(numbers) < 2:
@@ -239,12 +239,12 @@ class LaneResults:
             numbers.append(number)
         return numbers
 
-    def _train_personalized_lanes(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
+    def _train_personalized_lanes(self, first: int, kernel: MultiPhaseKernel) -> dict[int, LaneResult | Exception]:
         """Train consecutive groups of clients (lanes) that use one personalization method, from index `first` on."""
         lead, lanes, rows = self._lanes[first], [], 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
-            related = isinstance(lane.kernel, CompositeKernel) and lane.kernel.batching_key is kernel.batching_key
+            related = isinstance(lane.kernel, MultiPhaseKernel) and lane.kernel.batching_key is kernel.batching_key
             if not related or lane.round != lead.round or rows > lead.capacity:
                 break
             lanes.append(lane)

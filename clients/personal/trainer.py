@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomWorkInputs
 from fedsim.clients.device_arrays import CPU, ArrayDevice, as_array, as_tensor, get_gpu_tensor
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lane_batching import CompositeKernel, Lane, LaneBatcher, LaneSplitter, can_join_lanes
+from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, LaneSplitter, MultiPhaseKernel, can_join_lanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
 from fedsim.clients.personal.phases import PhaseTrainers, TrainingPhase, list_lane_slices
@@ -41,7 +41,7 @@ def create_trainer(
     seed: int,
     device: str = "cpu",
     loss: Loss | None = None,
-    custom_work: CustomWorkFactory | None = None,
+    custom_work: CustomTrainingFactory | None = None,
     method: PersonalMethod | None = None,
 ) -> Trainer:
     """Return a `PersonalTrainer` for a personalization method, and otherwise a plain `Trainer`."""
@@ -52,7 +52,7 @@ def create_trainer(
     return PersonalTrainer(whole, method, work.clip_update)
 
 
-class PersonalTrainer(Trainer, CompositeKernel):
+class PersonalTrainer(Trainer, MultiPhaseKernel):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each

@@ -640,7 +640,7 @@ def _build_target_table(comparison: Comparison) -> TextTable:
     header = ("", "median", "reached", f"difference to {comparison.baseline}", "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
     all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
-    censored, resolution = any(run.censored for run in all_runs), max(run.apart for run in all_runs)
+    censored, resolution = any(run.censored for run in all_runs), max(run.evaluation_interval for run in all_runs)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
     name = get_display_name(target.metric)
     title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"

@@ -130,19 +130,19 @@ def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
 class RoundsToTarget:
     """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
-    `apart` is the number of rounds since the previous evaluation, so the target was first reached between
+    `evaluation_interval` is the number of rounds since the previous evaluation, so the target was first reached between
     `earliest_possible_round` and `round`. If the run never reached the target, `censored` is True and `round` is its
     last evaluated round.
     """
 
     round: int
     censored: bool = False
-    apart: int = 1
+    evaluation_interval: int = 1
 
     @property
     def earliest_possible_round(self) -> int:
         """The earliest round in which the run may have reached the target: the round after the previous evaluation."""
-        return self.round - self.apart + 1
+        return self.round - self.evaluation_interval + 1
 
     def __str__(self) -> str:
         return f">{self.round}" if self.censored else str(self.round)
@@ -158,7 +158,7 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
     """
     for before, round, value in zip((0, *rounds), rounds, values, strict=False):
         if value >= target if higher_is_better else value <= target:
-            return RoundsToTarget(int(round), apart=max(1, int(round - before)))
+            return RoundsToTarget(int(round), evaluation_interval=max(1, int(round - before)))
     return RoundsToTarget(int(rounds[-1]) if len(rounds) else 0, censored=True)
 
 

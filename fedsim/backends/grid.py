@@ -34,7 +34,7 @@ RoundWork = Mapping[int, Task] | Sequence[Message]
 
 
 @dataclass(frozen=True)
-class SentWork:
+class PendingTasks:
     """A handle for a round's training tasks after they were sent. Pass it to `NodeGrid.collect` to get the replies.
 
     `tasks` is None if the work was sent as Flower messages, whose ids are in `ids`.
@@ -124,12 +124,12 @@ class NodeGrid(FixedGrid):
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def send_work(self, work: RoundWork) -> SentWork:
+    def send_work(self, work: RoundWork) -> PendingTasks:
         """Send a round's training tasks to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
-        return SentWork(list(self.push_messages(work)))
+        return PendingTasks(list(self.push_messages(work)))
 
-    def collect(self, sent: SentWork) -> CollectedReplies:
+    def collect(self, sent: PendingTasks) -> CollectedReplies:
         """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
         replies = self._collect_replies(sent.ids)
         return CollectedReplies(replies, dict(self.host_seconds) if replies else {})

@@ -18,9 +18,9 @@ import numpy as np
 from fedsim.clients import numerics
 from fedsim.clients.buffered import BufferedNode
 from fedsim.clients.client_evaluation import LAST_SEEN
-from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, UpdateDelivery
+from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipSettings
@@ -79,7 +79,7 @@ class HostSettings:
     faults: FaultInjector | None = None
     gossip: GossipSettings | None = None
     task: LearningTask | None = None
-    custom_training: CustomWorkFactory | None = None
+    custom_training: CustomTrainingFactory | None = None
     uplink: UplinkSettings | None = None
     deterministic: bool = True
     gpu_share: float = 1.0
@@ -190,7 +190,7 @@ class Host:
             personal.begin_round(instruction.round)
             trainer = trainer.with_memory(personal)
         params = self.device.move_array_cached("model", instruction.params)
-        delivery = UpdateDelivery(
+        delivery = ValidatingTrainer(
             trainer,
             self.plan.faults,
             params,

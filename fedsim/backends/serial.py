@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork, SentWork
+from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
 from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
@@ -28,15 +28,15 @@ class SerialGrid(NodeGrid):
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
         self._published: PublishedModels = {}
 
-    def send_work(self, work: RoundWork) -> SentWork:
+    def send_work(self, work: RoundWork) -> PendingTasks:
         """Store a round's training tasks. The clients train only when `collect` is called."""
-        return SentWork(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
+        return PendingTasks(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
-    def begin_tasks(self, sent: SentWork) -> list[StartedTask]:
+    def begin_tasks(self, sent: PendingTasks) -> list[StartedTask]:
         """Start the tasks that were sent, so that their clients can train in one batch with those of other runs."""
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
-    def collect(self, sent: SentWork) -> CollectedReplies:
+    def collect(self, sent: PendingTasks) -> CollectedReplies:
         """Train the clients of the tasks from `send_work`, and return the replies with the training time."""
         if sent.tasks is None:
             return super().collect(sent)

@@ -117,7 +117,7 @@ def _run_command(args: Sequence[str] | None) -> int:
     if exit_code is not None:
         return exit_code
     try:
-        with get_stop_signals().handling():
+        with get_stop_signals().install_handlers():
             with _commands.make_context("fedsim", list(sys.argv[1:] if args is None else args)) as context:
                 _commands.invoke(context)
             sys.stdout.flush()  # Flush inside `try`, so that a broken pipe is handled below.

@@ -17,7 +17,7 @@ from fedsim.conformance.corrections import (
     check_reaches_optimum,
     check_running_means,
     check_state_while_absent,
-    check_zero_strength,
+    check_zero_strength_has_no_effect,
 )
 from fedsim.conformance.rules import (
     check_empty_rounds,
@@ -56,7 +56,7 @@ CORRECTION_CHECKS: tuple[RuleCheck, ...] = (check_first_round_uncorrected, check
 CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
     check_first_round_uncorrected,
     check_running_means,
-    check_zero_strength,
+    check_zero_strength_has_no_effect,
     check_state_while_absent,
     check_clients_independent,
     check_claimed_convergence,

@@ -74,7 +74,7 @@ def check_claimed_convergence(rule: Rule) -> Verdict:
 
 
 @named_check("off")
-def check_zero_strength(rule: Rule) -> Verdict:
+def check_zero_strength_has_no_effect(rule: Rule) -> Verdict:
     """Check that a drift correction with its strength set to zero leaves the results bitwise identical."""
     correction = rule.get_correction()
     if correction is None or correction.strength_option is None:

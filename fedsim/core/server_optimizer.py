@@ -59,7 +59,7 @@ class Moments:
 
 
 @dataclass(frozen=True)
-class CountedMoments:
+class MomentsWithStepCount:
     """A server optimizer's moment estimates, with the number of steps so far for bias correction."""
 
     moments: Moments

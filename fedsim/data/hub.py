@@ -25,7 +25,7 @@ from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import warn_if_rows_are_large
 from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.data.reading.normalization import Normalization, normalize_data
-from fedsim.plugins.dataset_cache import summing_loaded_sizes
+from fedsim.plugins.dataset_cache import tracking_total_loaded_size
 from fedsim.plugins.errors import InvalidPluginError
 
 
@@ -118,7 +118,7 @@ class Hub(DatasetConfig):
                 partition(rows.arrays, name, divisor=1.0, class_names=rows.class_names), self.test_per_client, seed
             )
             return attach_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
-        with summing_loaded_sizes():
+        with tracking_total_loaded_size():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})

@@ -102,7 +102,7 @@ class Synthetic(DatasetConfig):
         data = SyntheticData(self, seed, counts, _generate_test_set(self, seed))
         counts.setflags(write=False)
         num_bytes = int(counts.sum()) * (4 * self.dimension + 8)
-        return materialize(data) if num_bytes <= _MAX_IN_MEMORY_BYTES else data
+        return generate_all_examples(data) if num_bytes <= _MAX_IN_MEMORY_BYTES else data
 
 
 @dataclass(frozen=True)
@@ -180,7 +180,7 @@ class SyntheticData:
         return counts
 
 
-def materialize(data: SyntheticData) -> Partitioned:
+def generate_all_examples(data: SyntheticData) -> Partitioned:
     """Generate all examples of a synthetic dataset, and return them as client data in memory."""
     counts, total = data.num_examples, int(data.num_examples.sum())
     starts = np.cumsum(counts) - counts

@@ -130,10 +130,10 @@ def check_metric_name(name: str, *others: str) -> str | None:
     return f"{name!r} is not a metric{did_you_mean(name, candidates)}"
 
 
-def check_rankable(name: str) -> str | None:
+def find_ranking_problem(name: str) -> str | None:
     """Return an error message if runs cannot be ranked by this metric, else None.
 
-    >>> check_rankable("params_norm")
+    >>> find_ranking_problem("params_norm")
     'params_norm cannot be used to rank runs, because neither higher nor lower is better; choose another metric'
     """
     metric = get_metric_definition(name)

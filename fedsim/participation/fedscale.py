@@ -20,7 +20,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.system.safe_pickle import decode_key, load_safe_pickle
+from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
 
 FORWARD_PASSES_PER_STEP = 3.0
 """The cost of a training step in forward passes. The backward pass costs two."""
@@ -86,7 +86,7 @@ def _read_device_entries(path: Path, num_clients: int | None) -> Sequence[tuple[
     if not isinstance(content, dict) or not content or not all(isinstance(entry, dict) for entry in content.values()):
         raise ScenarioError(f"{path}: is not a FedScale device file: expected a mapping with a mapping for each device")
     devices = [
-        (decode_key(name), {decode_key(key): value for key, value in device.items()})
+        (decode_pickle_key(name), {decode_pickle_key(key): value for key, value in device.items()})
         for name, device in content.items()
     ]
     return [devices[client % len(devices)] for client in range(len(devices) if num_clients is None else num_clients)]

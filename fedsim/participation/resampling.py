@@ -46,7 +46,7 @@ def make_cohort_sampler(
     ScenarioError : the process replays a fixed history.
     """
     _reject_fixed_schedules(config)
-    fixed_config = fix_one_time_draws(config, world)
+    fixed_config = freeze_per_run_draws(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
         seed = derive_key(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
@@ -67,7 +67,7 @@ def _reject_fixed_schedules(config: Participation) -> None:
             _reject_fixed_schedules(part)
 
 
-def fix_one_time_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
+def freeze_per_run_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
     """Return a copy of a participation config in which a new seed changes only the participants of each round.
 
     Values that are drawn once per run (the clients' probabilities and random graphs) are replaced with constants.
@@ -87,7 +87,7 @@ def fix_one_time_draws(config: Participation, world: EnvironmentInfo, *, chained
             else config
         )
     if isinstance(config, Separation):
-        return replace(config, of=fix_one_time_draws(config.of, build_child_environment(world, 0), chained=True))
+        return replace(config, of=freeze_per_run_draws(config.of, build_child_environment(world, 0), chained=True))
     if isinstance(config, Walk):
         graph = config.topology.get_graph(world, 0)
         once = graph.receivers < graph.senders
@@ -96,13 +96,16 @@ def fix_one_time_draws(config: Participation, world: EnvironmentInfo, *, chained
     if isinstance(config, Groups):
         inner = config.build_child_environments(world)
         parts = (
-            fix_one_time_draws(group.process, w, chained=chained) for group, w in zip(config.groups, inner, strict=True)
+            freeze_per_run_draws(group.process, w, chained=chained)
+            for group, w in zip(config.groups, inner, strict=True)
         )
         groups = (replace(group, process=part) for group, part in zip(config.groups, parts, strict=True))
         return replace(config, groups=tuple(groups))
     if isinstance(config, AllOf):
         inner = config.build_child_environments(world)
-        parts = (fix_one_time_draws(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True))
+        parts = (
+            freeze_per_run_draws(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True)
+        )
         return replace(config, processes=tuple(parts))
     return config
 

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.dataset_cache import CachedItems, cache_items, get_cached_items, summing_loaded_sizes
+from fedsim.plugins.dataset_cache import CachedItems, cache_items, get_cached_items, tracking_total_loaded_size
 from fedsim.plugins.object_hash import has_random_generator, hash_object_contents
 from fedsim.plugins.randomness import get_generator_states, seeding_global_generators
 
@@ -66,7 +66,7 @@ def hash_examples(target: Any) -> str:
         if state_hash and state_hash == hash_object_contents(target):
             return digest
     hasher = sha256()
-    with seeding_global_generators(0), summing_loaded_sizes():  # items may use random transforms
+    with seeding_global_generators(0), tracking_total_loaded_size():  # items may use random transforms
         digest = hasher.hexdigest()[:16] if _update_hash(hasher, target) else ""
     if is_cacheable:
         # Hash the object's state last, because the dataset may have cached items in the meantime.

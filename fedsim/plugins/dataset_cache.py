@@ -70,7 +70,7 @@ def drop_cached_items(dataset: Any) -> None:
 
 
 @contextmanager
-def summing_loaded_sizes() -> Iterator[None]:
+def tracking_total_loaded_size() -> Iterator[None]:
     """Make the large-memory warning consider the total size of all datasets that are loaded inside this block."""
     token = _total_bytes.set([0])
     try:

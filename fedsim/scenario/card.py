@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.metrics.registry import check_rankable, check_target_range
+from fedsim.metrics.registry import check_target_range, find_ranking_problem
 from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_measure
 
 NonEmptyText = Annotated[str, MinLen(1)]
@@ -40,7 +40,7 @@ class MetricTarget:
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the metric is unknown or can never reach the target value."""
-        if (metric_error := check_rankable(self.metric)) is not None:
+        if (metric_error := find_ranking_problem(self.metric)) is not None:
             yield "metric", metric_error
         elif (value_error := check_target_range(self.metric, self.value)) is not None:
             yield "value", value_error

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.metrics.registry import check_metric_name, check_rankable
+from fedsim.metrics.registry import check_metric_name, find_ranking_problem
 
 ROUNDS_TO_TARGET = "rounds_to_target"
 """The name of the derived metric that counts the rounds until a run reaches `card.target`."""
@@ -104,7 +104,7 @@ def check_measure(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
             yield "at", f"does not apply to {ROUNDS_TO_TARGET}, which is one number per run; remove it"
     elif (message := check_metric_name(metric, ROUNDS_TO_TARGET)) is not None:
         yield "metric", message
-    elif at == "best" and (message := check_rankable(metric)) is not None:
+    elif at == "best" and (message := find_ranking_problem(metric)) is not None:
         yield "at", message
 
 

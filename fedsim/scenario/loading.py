@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.stored_input import is_stored_input
-from fedsim.metrics.registry import check_rankable
+from fedsim.metrics.registry import find_ranking_problem
 from fedsim.plugins.reference import (
     OBJECT_PREFIX,
     SAMPLED_PREFIX,
@@ -358,8 +358,8 @@ def _find_sweep_problems(
     sweep: Mapping[str, Any], search: searches.ParsedSearch | None
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
-        sweep = {**sweep, **search.ranges}
-        message = None if search.options.metric is None else check_rankable(search.options.metric)
+        sweep = {**sweep, **search.range_keys}
+        message = None if search.options.metric is None else find_ranking_problem(search.options.metric)
         if message is not None:
             yield ("sweep", "metric"), message
     for key in sweep:

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork, SentWork
+from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
@@ -67,12 +67,12 @@ class RoundBlockGrid(NodeGrid):
         self.nodes_run_by_host = {"host-0": [*range(hosts.num_nodes)]}
         self._results: dict[int, PrecomputedRound] = {}
 
-    def send_work(self, work: RoundWork) -> SentWork:
+    def send_work(self, work: RoundWork) -> PendingTasks:
         """Store a round's training tasks. They are sent later, when `collect` runs several rounds in one message."""
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
-        return SentWork(tasks=work)
+        return PendingTasks(tasks=work)
 
-    def collect(self, sent: SentWork) -> CollectedReplies:
+    def collect(self, sent: PendingTasks) -> CollectedReplies:
         """Return a round's replies. If the round has not run yet, have a worker run it and the rounds that follow."""
         if not sent.tasks:
             return CollectedReplies()

@@ -37,7 +37,7 @@ class RunFilter:
     same_study_as: str | None = None
 
 
-class FoundRun(NamedTuple):
+class RunSearchResult(NamedTuple):
     """A run that matches a search: its id, its folder, the database's folder, and its tags with their notes."""
 
     run: str
@@ -56,7 +56,7 @@ class FoundRun(NamedTuple):
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
 
-def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
+def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     """Return the runs that match a filter, newest first.
 
     The text search ignores case and covers id, name, strategy, seed, status, folder, group, tags and notes.
@@ -80,7 +80,7 @@ def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
             and (not study_folder or _get_study_folder(row[5], home) != study_folder)
         ):
             continue
-        match = FoundRun(row[0], row[5], home, run_tags)
+        match = RunSearchResult(row[0], row[5], home, run_tags)
         if words:
             text = "\n".join((*row, match.group, match.tags_text)).casefold()
             if not all(word in text for word in words):

@@ -16,7 +16,7 @@ from fedsim.analysis.participation import participants_differ
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import HashedInput
 from fedsim.core.config.spelling import replace_key_aliases
-from fedsim.metrics.registry import check_rankable, check_target_range
+from fedsim.metrics.registry import check_target_range, find_ranking_problem
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.messages import did_you_mean
@@ -93,7 +93,9 @@ def compare(
     baseline_label = _find_baseline(baseline, rules)
     seed_list = resolve_seeds(seeds, scenario.seed)
     target_problem = (
-        None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
+        None
+        if target is None
+        else find_ranking_problem(target.metric) or check_target_range(target.metric, target.value)
     )
     if target_problem is not None:
         raise ScenarioError(f"--target: {target_problem}")

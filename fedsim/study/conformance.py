@@ -254,7 +254,7 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
     from fedsim.clients.custom.kernel import CustomWorkInputs
     from fedsim.clients.custom.states import deserialize_state, serialize_state
-    from fedsim.clients.custom.work import UserClassWorkFactory
+    from fedsim.clients.custom.work import UserClassTrainingFactory
     from fedsim.clients.training import Trainer
     from fedsim.engine.experiment.assembly import convert_data
 
@@ -263,7 +263,7 @@ def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
 
     def trainer() -> Trainer:
         return Trainer(
-            scenario.model, work, data, scenario.seed, custom_work=UserClassWorkFactory(work.work, scenario.folder)
+            scenario.model, work, data, scenario.seed, custom_work=UserClassTrainingFactory(work.work, scenario.folder)
         )
 
     def create_train_function() -> Any:

@@ -20,7 +20,7 @@ from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell, UpdateErrors, find_border_cells
 from fedsim.analysis.phase.files import write_phase_files
-from fedsim.analysis.phase.map import BorderValidation, PhaseMap
+from fedsim.analysis.phase.map import PhaseMap, PredictionCheck
 from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
@@ -315,7 +315,7 @@ def _validate_border_cells(
     settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
-) -> tuple[list[BorderValidation], list[RunResult]]:
+) -> tuple[list[PredictionCheck], list[RunResult]]:
     """Test a phase map by training: in each border cell, run both competing strategies and full participation."""
     plan: dict[str, PlannedRun] = {}
 
@@ -346,7 +346,7 @@ def _validate_border_cells(
             models = [_load_final_model(results[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
             losses.append(np.array([float(results[key].final.get("test_loss", np.nan)) for key in keys]))
-        validations.append(BorderValidation(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
+        validations.append(PredictionCheck(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
     return validations, list(results.values())
 
 

@@ -67,13 +67,13 @@ def run_in_workers(
     workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
     try:
-        with signals.handling():
+        with signals.install_handlers():
             for worker in workers:
                 worker.send_jobs(waiting.popleft())
             _import_modules(preload, signals)
             while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
-                    with signals.deferring():  # An interrupt must not lose finished results.
+                    with signals.defer_signals():  # An interrupt must not lose finished results.
                         results, lost = worker.collect_results()
                         for index, result in results:
                             on_result(index, result)
@@ -154,7 +154,7 @@ def run_study_jobs(
         del runner  # Free its data, because the workers load their own.
         run_in_workers(groups, grouping.num_processes, signals, on_result, preload, gpus)
         return
-    with signals.handling(), runner:
+    with signals.install_handlers(), runner:
         for group in groups:
             run_together({index: runner.run_job(job) for index, job in group.items()}, on_result)
 
@@ -182,10 +182,10 @@ def validate_runs_in_worker(
     specs = [(to_mapping(run.scenario), run.scenario.folder, run.inputs) for run in runs]
     process = None
     try:
-        with signals.handling():
+        with signals.install_handlers():
             start_fork_server()
             _import_modules(preload, signals)  # The fork server does its own imports meanwhile.
-            with signals.deferring():
+            with signals.defer_signals():
                 process = WorkerProcess(partial(_build_runs, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S)
             process.is_running(None)
     finally:
@@ -220,7 +220,7 @@ def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
 
 def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
     for name in modules:
-        with signals.deferring():  # An interrupt would leave a notebook with a partly loaded library.
+        with signals.defer_signals():  # An interrupt would leave a notebook with a partly loaded library.
             import_module(name)
 
 
@@ -277,7 +277,7 @@ class _Worker:
         self._jobs, self._has_several_jobs = dict(jobs), len(jobs) > 1
         if self._process is None or not self._process.is_running():
             self.stop()
-            with self._signals.deferring():  # An interrupt here would leave an untracked process.
+            with self._signals.defer_signals():  # An interrupt here would leave an untracked process.
                 self._start()
         sent = {
             index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite)
@@ -347,7 +347,7 @@ def _serve_jobs(hosts: int, gpu: str | None, connection: Connection) -> None:
         connection.send((index, result.status, result.exit_code, result.error))
 
     try:
-        with signals.handling(), SequentialRunner(signals, hosts) as runner:
+        with signals.install_handlers(), SequentialRunner(signals, hosts) as runner:
             # SIGTERM was blocked until the handler was installed.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:

@@ -47,6 +47,6 @@ def load_safe_pickle(content: bytes) -> Any:
     return _Unpickler(io.BytesIO(content), encoding="bytes").load()
 
 
-def decode_key(key: object) -> str:
+def decode_pickle_key(key: object) -> str:
     """Return a dict key as a string. Keys written by Python 2 are loaded as bytes."""
     return key.decode("latin1") if isinstance(key, bytes) else str(key)

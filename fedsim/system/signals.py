@@ -32,8 +32,8 @@ class Stopped(KeyboardInterrupt):
 class StopSignals:
     """Turns Ctrl-C, SIGTERM and SIGHUP into the exception `Stopped`. A second signal ends the process at once.
 
-    Inside a `deferring` block, the exception is raised only when the block ends. Signal handlers are global, so each
-    process has one instance, returned by `get_stop_signals()`.
+    Inside a `defer_signals` block, the exception is raised only when the block ends. Signal handlers are global, so
+    each process has one instance, returned by `get_stop_signals()`.
 
     Set `ignores_second_signal` in a child process whose parent kills it if it takes too long. A scheduler that stops a
     process group reaches such a child twice: directly and through its parent.
@@ -66,7 +66,7 @@ class StopSignals:
             self._hook(unraisable)
 
     @contextmanager
-    def handling(self) -> Iterator[None]:
+    def install_handlers(self) -> Iterator[None]:
         """Handle SIGINT, SIGTERM and SIGHUP inside this block. Has no effect outside the main thread.
 
         Blocks may be nested. The outermost one installs the handlers and restores the previous ones.
@@ -96,7 +96,7 @@ class StopSignals:
                 signal.signal(number, self._handle_signal)
 
     @contextmanager
-    def deferring(self) -> Iterator[None]:
+    def defer_signals(self) -> Iterator[None]:
         """Delay Ctrl-C and other stop signals until this block ends. This has no effect outside the main thread."""
         if threading.get_ident() != self._thread:
             yield
@@ -110,7 +110,7 @@ class StopSignals:
                 self.raise_deferred_signal()
 
     def raise_deferred_signal(self) -> None:
-        """Raise a deferred signal now. Call this inside a `deferring` block at a point where stopping is safe."""
+        """Raise a deferred signal now. Call this inside a `defer_signals` block at a point where stopping is safe."""
         if self._is_deferred and self._received is not None:
             self._is_deferred = False
             raise Stopped(self._received)

@@ -41,7 +41,7 @@ class FlowerStrategyChoice(Protocol):
         """The keyword arguments for the Flower strategy's constructor."""
 
 
-class StockConfig(FlowerStrategyChoice, Protocol):
+class FlowerStrategyConfig(FlowerStrategyChoice, Protocol):
     """The config of a Flower strategy that may wrap another one, as the differential privacy wrappers do."""
 
     @property
@@ -72,7 +72,7 @@ def is_wrapper(name: str) -> bool:
     return INNER in _get_constructor_parameters(name)
 
 
-def build_strategy(config: StockConfig) -> FlowerStrategy:
+def build_strategy(config: FlowerStrategyConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silence_flower_warnings():
         if not is_wrapper(config.flower):
@@ -86,7 +86,7 @@ def _construct_strategy(name: str, options: Mapping[str, Any]) -> FlowerStrategy
     return _get_strategy_class(name)(**{**defaults, **options})
 
 
-def find_strategy_problems(config: StockConfig) -> Iterator[tuple[str, str]]:
+def find_strategy_problems(config: FlowerStrategyConfig) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
     problems = list(_check_options("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in problems)

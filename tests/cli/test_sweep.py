@@ -163,7 +163,7 @@ def test_deferred_signal_lets_the_sweep_finish_first(tmp_path: Path) -> None:
             os.kill(os.getpid(), signal.SIGINT)
 
     scenario = {**NOISY, "sweep": {"rounds": [3, 4]}}
-    with pytest.raises(Stopped), get_stop_signals().deferring():  # as a Ray session does while it starts and ends
+    with pytest.raises(Stopped), get_stop_signals().defer_signals():  # as a Ray session does while it starts and ends
         sweep(scenario, out=tmp_path / "all", parallel=1, on_result=interrupt)
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "completed"]
 

@@ -17,8 +17,8 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, deserialize_state, serialize_state
-from fedsim.clients.custom.work import UserClassWorkFactory
-from fedsim.clients.delivery import DeliveryResult, UpdateDelivery
+from fedsim.clients.custom.work import UserClassTrainingFactory
+from fedsim.clients.delivery import DeliveryResult, ValidatingTrainer
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.training_method import LocalTrainingResult, TrainingMethod
@@ -71,12 +71,14 @@ class Fixed(TrainingMethod):
 
 
 def trainer(made: Any, work: LocalTrainingConfig = WORK, model: Model = Linear()) -> Trainer:  # noqa: B008 - it is frozen
-    return Trainer(model, work, ragged((6,)), seed=7, custom_work=UserClassWorkFactory(Fixed(name="fixed", made=made)))
+    return Trainer(
+        model, work, ragged((6,)), seed=7, custom_work=UserClassTrainingFactory(Fixed(name="fixed", made=made))
+    )
 
 
 def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], DeliveryResult]:
     custom, lanes = trainer(made), []
-    done = UpdateDelivery(
+    done = ValidatingTrainer(
         custom, None, custom.create_initial_model(), clients, 1, custom_inputs=CustomWorkInputs({})
     ).run(lanes.append)
     return lanes, done

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import LaneResult, sequential, vmap
-from fedsim.clients.kernels.data_loading import DeviceResidentSource, GatheringSource
+from fedsim.clients.kernels.data_loading import CpuExampleSource, DeviceResidentSource
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
@@ -275,7 +275,7 @@ def test_both_example_sources_give_the_same_examples(divisor: float) -> None:
     positions = np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
     x, y = DeviceResidentSource(data, device).gather_examples(np.array([0, 5]), positions)
-    wanted_x, wanted_y = GatheringSource(data, device).gather_examples(np.array([0, 5]), positions)
+    wanted_x, wanted_y = CpuExampleSource(data, device).gather_examples(np.array([0, 5]), positions)
     assert torch.equal(x, wanted_x)
     assert torch.equal(y, wanted_y)
 

@@ -385,7 +385,7 @@ def test_an_unused_parameter_does_not_change() -> None:
 
 
 def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
-    from fedsim.clients.delivery import UpdateDelivery
+    from fedsim.clients.delivery import ValidatingTrainer
 
     class Poisoned(nn.Linear):
         def __init__(self, features: int, classes: int) -> None:
@@ -397,7 +397,7 @@ def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
             return super().forward(x)
 
     made = trainer(Written(make=Poisoned))
-    done = UpdateDelivery(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
+    done = ValidatingTrainer(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
     (failure,) = done.failures
     assert failure.kind == "non-finite"
     assert all(part in failure.text for part in ("1 of 31", "mean", "index 1"))

@@ -17,7 +17,7 @@ from fedsim.data.synthetic import (
     _draw_client_models,
     _draw_client_sizes,
     _generate_test_set,
-    materialize,
+    generate_all_examples,
 )
 
 
@@ -151,7 +151,7 @@ def test_data_in_memory_equals_data_generated_on_demand() -> None:
 
 def test_a_large_client_is_generated_in_consistent_blocks() -> None:
     config = Synthetic(clients=2, examples=70_000, dimension=2, classes=2, test_examples=1)
-    held = materialize(on_demand(config))
+    held = generate_all_examples(on_demand(config))
     rows = on_demand(config).rows(np.array([1]), np.array([[0, 65_535, 65_536, 69_999]]))
     np.testing.assert_array_equal(held.x[[70_000, 135_535, 135_536, 139_999]], rows.x[0])
 

@@ -126,7 +126,7 @@ def test_ray_start_stops_waiting_after_crash_or_interrupt(
 
     monkeypatch.setattr(services, "get_node", silent)
     monkeypatch.setattr(services, "ConsolePopen", lambda **_: Mock(poll=lambda: ended))
-    with pytest.raises(error), get_stop_signals().handling(), get_stop_signals().deferring():
+    with pytest.raises(error), get_stop_signals().install_handlers(), get_stop_signals().defer_signals():
         start_local_session(tmp_path / "session", init)
 
 

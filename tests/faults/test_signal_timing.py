@@ -216,11 +216,11 @@ def test_other_thread_neither_defers_nor_receives_signal() -> None:
     inside, signals = Barrier(2), get_stop_signals()
 
     def work() -> None:
-        with signals.deferring():
+        with signals.defer_signals():
             inside.wait()
             inside.wait()
 
-    with ThreadPoolExecutor(1) as pool, signals.handling():
+    with ThreadPoolExecutor(1) as pool, signals.install_handlers():
         working = pool.submit(work)
         inside.wait()
         try:

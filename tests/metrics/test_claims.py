@@ -61,7 +61,7 @@ def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
     assert check_rounds_claim(faster, fast, slow).verdict == "holds"
     assert check_rounds_claim(faster, slow, fast).verdict == "fails"
     assert check_rounds_claim(faster, fast[:1], slow[:1]).verdict == "undecided"
-    seldom = [RoundsToTarget(50, apart=50)] * 3  # evaluated in rounds 50 and 100
+    seldom = [RoundsToTarget(50, evaluation_interval=50)] * 3  # evaluated in rounds 50 and 100
     assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, within="b", by=1), seldom, seldom).verdict == "undecided"
 
 

@@ -99,8 +99,12 @@ def test_holm_adjustment_is_scaled_and_monotonic() -> None:
 
 
 def test_first_round_that_reaches_the_target_counts() -> None:
-    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher_is_better=True) == RoundsToTarget(5, apart=5)
-    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher_is_better=False) == RoundsToTarget(5, apart=5)
+    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher_is_better=True) == RoundsToTarget(
+        5, evaluation_interval=5
+    )
+    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher_is_better=False) == RoundsToTarget(
+        5, evaluation_interval=5
+    )
 
 
 def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
@@ -122,7 +126,7 @@ def test_rounds_to_target_interval_covers_the_evaluation_gap(
     ours: list[int], theirs: list[int], times: float, expected: tuple[float, ...]
 ) -> None:
     found = compute_rounds_difference(
-        *([RoundsToTarget(n, apart=10) for n in those] for those in (ours, theirs)), times
+        *([RoundsToTarget(n, evaluation_interval=10) for n in those] for those in (ours, theirs)), times
     )
     assert (found.mean, found.low, found.high, found.p_value) == pytest.approx(expected, nan_ok=True)
 

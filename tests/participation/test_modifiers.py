@@ -32,7 +32,7 @@ from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
 from fedsim.participation.resampling import (
-    fix_one_time_draws,
+    freeze_per_run_draws,
     get_independent_probabilities,
     is_independent_bernoulli,
     make_cohort_sampler,
@@ -310,8 +310,8 @@ def test_resampling_keeps_markov_chains_inside_separation() -> None:
     chain = Markov(probabilities=(0.3,) * 12)
     groups = Groups(groups=(Group(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
-    assert fix_one_time_draws(config, EnvironmentInfo(1, 12)) == config
-    assert fix_one_time_draws(groups, EnvironmentInfo(1, 12)) != groups
+    assert freeze_per_run_draws(config, EnvironmentInfo(1, 12)) == config
+    assert freeze_per_run_draws(groups, EnvironmentInfo(1, 12)) != groups
 
 
 def test_resampling_redraws_phase_of_cyclic_turns() -> None:
@@ -321,7 +321,7 @@ def test_resampling_redraws_phase_of_cyclic_turns() -> None:
 
 def test_resampling_keeps_random_walk_graph() -> None:
     walk, world = Walk(topology=Regular(degree=3)), EnvironmentInfo(1, 12)
-    again = fix_one_time_draws(walk, world)
+    again = freeze_per_run_draws(walk, world)
     assert isinstance(again, Walk)
     result, graph = again.topology.get_graph(EnvironmentInfo(2, 12), 0), walk.topology.get_graph(world, 0)
     assert (result.receivers.tolist(), result.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())

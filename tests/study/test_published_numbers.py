@@ -65,7 +65,7 @@ def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
         ("above", [RoundsToTarget(90), RoundsToTarget(91), RoundsToTarget(92, censored=True)], "holds"),
         ("above", [RoundsToTarget(40), RoundsToTarget(41), RoundsToTarget(42, censored=True)], "undecided"),
         # The target may have been reached in any of the 50 rounds since the last evaluation.
-        ("above", [RoundsToTarget(100, apart=50)] * 3, "undecided"),
+        ("above", [RoundsToTarget(100, evaluation_interval=50)] * 3, "undecided"),
     ],
 )
 def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, reached, verdict):

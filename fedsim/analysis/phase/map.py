@@ -22,7 +22,7 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 @dataclass(frozen=True)
-class BorderValidation:
+class PredictionCheck:
     """Training runs that test a phase map's prediction in a cell whose neighbor has a different best strategy.
 
     Attributes
@@ -123,7 +123,7 @@ class PhaseMap:
     seeds: tuple[int, ...]
     updates: int | None
     cells: tuple[PhaseCell, ...]
-    trials: tuple[BorderValidation, ...] = ()
+    trials: tuple[PredictionCheck, ...] = ()
     failed: tuple[RunResult, ...] = ()
 
     @property

@@ -26,7 +26,7 @@ from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
 from fedsim.clients.custom.generators import get_generator_states, restore_generator_states
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
-from fedsim.clients.custom.model import VectorizedModule
+from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters
 from fedsim.core.flower_project import FlowerProject, find_learning_rate_option
@@ -56,7 +56,7 @@ class ClientAppTraining:
         sources = {name: path.read_bytes() for name, path in project.list_source_files().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
-    def open(self, model: VectorizedModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedApp:
+    def open(self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedApp:
         """Import the ClientApp and return an object that trains clients with it.
 
         Raise ScenarioError if the import fails.
@@ -97,7 +97,7 @@ class _LoadedApp:
         self,
         host: AppHost,
         plan: ClientAppTraining,
-        model: VectorizedModule,
+        model: FlatVectorModule,
         num_clients: int,
         work: LocalTrainingConfig,
     ) -> None:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.grid import CollectedReplies, RoundWork, SentWork
+from fedsim.backends.grid import CollectedReplies, PendingTasks, RoundWork
 from fedsim.backends.host import HostSettings
 from fedsim.backends.hosted_grid import HostedGrid, HostJob
 from fedsim.backends.processes.fork_server import ForkServer
@@ -44,7 +44,7 @@ class ProcessGrid(HostedGrid):
         self._cost = cost
         self.hosts = ProcessHosts(self.worker_type, plan, data, self.required_nodes_by_host, fork_server, self.notice)
 
-    def send_work(self, work: RoundWork) -> SentWork:
+    def send_work(self, work: RoundWork) -> PendingTasks:
         """Send a round's training tasks to the worker processes, without wrapping them in Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_work(work)
@@ -55,9 +55,9 @@ class ProcessGrid(HostedGrid):
             pieces = balance_load(work, host_of, len(self.nodes_by_host), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
         self.dispatch_to_hosts(next((task.round for task in work.values()), 0), sent)
-        return SentWork([*sent], work)
+        return PendingTasks([*sent], work)
 
-    def collect(self, sent: SentWork) -> CollectedReplies:
+    def collect(self, sent: PendingTasks) -> CollectedReplies:
         """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)

@@ -56,7 +56,7 @@ class HostProcess:
         """
         if self.connection.poll(timeout_s):
             # Defer signals: after a partial read the connection would be unusable, and no checkpoint could be saved.
-            with get_stop_signals().deferring():
+            with get_stop_signals().defer_signals():
                 number, succeeded, answer = pickle.loads(self.connection.recv_bytes())
                 self.answers[number] = succeeded, answer
 
@@ -130,7 +130,7 @@ class ProcessHosts:
     def send(self, host: int, method: str, packed: PackedValue) -> int:
         """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
         number, handle = next(self._call_numbers), self.processes[host]
-        with get_stop_signals().deferring(), suppress(OSError):  # A host that has ended is detected in `wait`.
+        with get_stop_signals().defer_signals(), suppress(OSError):  # A host that has ended is detected in `wait`.
             while handle.consumed_calls:
                 del handle.answers[handle.consumed_calls.pop()]
             handle.connection.send_bytes(pickle.dumps((number, method, packed)))
@@ -185,7 +185,7 @@ class ProcessHosts:
     def replace(self, host: int) -> None:
         """Kill a worker process if it is still running, and start a new one without client state."""
         # Defer signals, so that the new process is recorded and can be stopped later.
-        with get_stop_signals().deferring():
+        with get_stop_signals().defer_signals():
             self._stop_host(host)
             self.processes[host] = self._fork(host)
         self._await_ready(host)

@@ -131,7 +131,10 @@ def open_ray_session(
         check_reachable(address)
     before = dict(os.environ)
     try:
-        with get_stop_signals().deferring(), warnings.catch_warnings():  # a half-started session could not be shut down
+        with (
+            get_stop_signals().defer_signals(),
+            warnings.catch_warnings(),
+        ):  # a half-started session could not be shut down
             warnings.simplefilter("ignore")  # Ray's warnings about its future versions
             _mute_worker_reports()
             if folder is None:
@@ -157,7 +160,7 @@ def open_ray_session(
             raise CapacityError(f"Ray could not start: {error}") from error
         raise
     finally:
-        with get_stop_signals().deferring(), pausing_garbage_collection(), warnings.catch_warnings():
+        with get_stop_signals().defer_signals(), pausing_garbage_collection(), warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)  # Ray does not wait for the processes it ends
             ray.shutdown()
         if folder is not None and reaper_process is not None:

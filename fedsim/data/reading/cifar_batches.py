@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.data.reading.files import read_file_bytes
-from fedsim.system.safe_pickle import decode_key, load_safe_pickle
+from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
 
 
 def read_cifar_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
@@ -25,7 +25,7 @@ def read_cifar_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt
         raise
     except Exception as error:
         raise ScenarioError(f"data.path: {path} cannot be read as a pickled CIFAR batch: {error}") from error
-    entries = {decode_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
+    entries = {decode_pickle_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
     data, labels = entries.get("data"), entries.get(label)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1:] != (3 * 32 * 32,):
         raise ScenarioError(f"data.path: {path}: needs a uint8 array `data` (n, 3072); it holds {sorted(entries)}")

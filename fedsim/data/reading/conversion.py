@@ -24,7 +24,7 @@ from fedsim.plugins.dataset_cache import (
     CachedItems,
     drop_cached_items,
     get_cached_items,
-    summing_loaded_sizes,
+    tracking_total_loaded_size,
     warn_if_large,
 )
 from fedsim.plugins.errors import InvalidPluginError
@@ -81,7 +81,7 @@ def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "clien
             f"`{name}` applies only to a DataFrame or Hugging Face dataset, but these data have no columns; remove "
             "the key"
         )
-    with summing_loaded_sizes():
+    with tracking_total_loaded_size():
         examples = _convert_to_arrays(data, columns)
     _reject_unknown_names(examples.arrays, client_column)
     if client_column in examples.arrays and _is_text(

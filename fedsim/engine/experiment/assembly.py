@@ -170,13 +170,13 @@ def _check_vocabulary(model: Model, data: Partitioned, loss: Loss | None) -> Non
         raise ScenarioError(f"model.vocabulary: {text}; set it to {max_id + 1}")
 
 
-def in_main_thread() -> bool:
+def is_main_thread() -> bool:
     """Return whether the caller runs in the main thread, the only thread that a timeout can interrupt."""
     return threading.current_thread() is threading.main_thread()
 
 
 def _build_components(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
-    if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not in_main_thread():
+    if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not is_main_thread():
         raise ScenarioError(
             "client.timeout_s: a timeout works only in the main thread; call fedsim from there, or remove this key"
         )
@@ -244,9 +244,9 @@ def _build_components(scenario: Scenario, data: ClientData | None, inputs: tuple
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink_plan is not None:
-        changes = uplink.sends_memory_differences(strategy.rule, population)
+        changes = uplink.uploads_stored_vector_changes(strategy.rule, population)
         uplink.check_codec(
-            experiment.uplink_plan.codec, uplink.count_uploaded_numbers(scenario, size), sends_differences=changes
+            experiment.uplink_plan.codec, uplink.compute_update_length(scenario, size), sends_differences=changes
         )
     if experiment.lora_adapters is not None:
         _check_lora_adapters(experiment.lora_adapters, scenario)

@@ -14,8 +14,8 @@ from flwr.app import RecordDict
 from fedsim.backends import records
 from fedsim.backends.host import HostSettings
 from fedsim.clients import gpu, numerics
-from fedsim.clients.custom.kernel import CustomWorkFactory
-from fedsim.clients.custom.work import UserClassWorkFactory
+from fedsim.clients.custom.kernel import CustomTrainingFactory
+from fedsim.clients.custom.work import UserClassTrainingFactory
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.evaluation_batch import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipSettings
@@ -272,7 +272,7 @@ class Experiment:
             return create_trainer(*settings, "cpu", loss, self.custom_training, scenario.personalization)
 
     @cached_property
-    def custom_training(self) -> CustomWorkFactory | None:
+    def custom_training(self) -> CustomTrainingFactory | None:
         """The user's own local training code (a class or a Flower app), or None for the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
@@ -283,7 +283,7 @@ class Experiment:
         if isinstance(client.work, BuiltInTraining):
             return None
         codec = scenario.uplink if client.work.sends_scalars else None
-        return UserClassWorkFactory(client.work, scenario.folder, codec, self.recorded_scalars)
+        return UserClassTrainingFactory(client.work, scenario.folder, codec, self.recorded_scalars)
 
     @cached_property
     def evaluator(self) -> Evaluator:

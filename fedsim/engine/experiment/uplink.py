@@ -54,7 +54,7 @@ def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> 
         raise ScenarioError(f"uplink.codec: {text}")
 
 
-def sends_memory_differences(rule: Rule, population: Population) -> bool:
+def uploads_stored_vector_changes(rule: Rule, population: Population) -> bool:
     """Return whether clients upload the change in a stored vector, as SCAFFOLD does for its control variates."""
     empty, empty_cohort = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.get_correction()):
@@ -65,7 +65,7 @@ def sends_memory_differences(rule: Rule, population: Population) -> bool:
     return False
 
 
-def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
+def compute_update_length(scenario: Scenario, size: int) -> int:
     """Return the length of a client's update before compression, for a model with `size` parameters."""
     num_scalars = scenario.client.work.count_scalars(scenario.client)
     return size if num_scalars is None else num_scalars
@@ -73,7 +73,7 @@ def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
 
 def count_upload_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
-    num_values, codec = count_uploaded_numbers(scenario, size), scenario.uplink or NoCompression()
+    num_values, codec = compute_update_length(scenario, size), scenario.uplink or NoCompression()
     return (
         (codec.count_bytes(num_values) if num_values else 0) + nbytes - VALUE_BYTES * size
     )  # Buffers are not compressed.

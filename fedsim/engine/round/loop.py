@@ -59,7 +59,7 @@ ProgressT = TypeVar("ProgressT", bound=LoopProgress)
 OutcomeT = TypeVar("OutcomeT", bound=StepOutcome)
 
 
-def ignore_phase(point: str, round: int) -> None:
+def noop_phase_callback(point: str, round: int) -> None:
     """Do nothing. This is the default for `on_phase`, the function that is called before each phase of a round."""
 
 
@@ -121,7 +121,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     csv: RoundsCsv
     signals: StopSignals
     write_checkpoint: Callable[[], None] | None = None
-    on_phase: Callable[[str, int], None] = ignore_phase
+    on_phase: Callable[[str, int], None] = noop_phase_callback
     before_round: Callable[[int], None] | None = None
     custom_metric_definitions: Sequence[Metric] = ()
     callbacks: Callbacks = field(default_factory=Callbacks)
@@ -183,7 +183,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.round_timings["collect_s"] = perf_counter() - start if replies.seconds is None else replies.seconds
             self.on_phase("step", round)
             # Signals are deferred here, so that the step, the record and the checkpoint happen together or not at all.
-            with self.signals.deferring():
+            with self.signals.defer_signals():
                 self.last_completed = completed = self.step(round, replies)
                 self.on_phase("record", round)
                 self.record_round(round, completed, probe_metrics, last=round == rounds)

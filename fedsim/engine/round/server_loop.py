@@ -264,6 +264,6 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         while self._evaluations and (wait or self._evaluations[0][1].done()):
             round, future = self._evaluations[0]
             evaluation = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.
-            with self.signals.deferring():
+            with self.signals.defer_signals():
                 del self._evaluations[0]
                 self.report_evaluation(round, *evaluation)

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.experiment.assembly import in_main_thread
+from fedsim.engine.experiment.assembly import is_main_thread
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import to_serial_engine
@@ -45,7 +45,7 @@ def choose_engine(
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
     serial = replace(to_serial_engine(asked), nodes=nodes)
     processes = MultiprocessEngine(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
-    if experiment.scenario.client.timeout_s is not None and not in_main_thread():
+    if experiment.scenario.client.timeout_s is not None and not is_main_thread():
         return (
             processes,
             f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread",

@@ -48,7 +48,7 @@ def open_flower_grid(
     if link is not None:
         yield FlowerGrid(link, num_nodes, stateful=stateful, notice=notice, training=training, inputs=experiment.inputs)
         return
-    with running_simulation(
+    with open_flower_simulation(
         experiment.build_host_plan(), experiment.data, num_nodes, folder / "ray.log", notice
     ) as running:
         yield FlowerGrid(
@@ -62,7 +62,7 @@ def open_flower_grid(
 
 
 @contextmanager
-def running_simulation(
+def open_flower_simulation(
     plan: HostSettings, data: ClientData, num_nodes: int, log: Path, notice: Callable[..., None] | None
 ) -> Iterator[FlowerSimulation]:
     """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
@@ -104,7 +104,10 @@ def running_simulation(
         try:
             yield FlowerSimulation(_wait_for_grid(grid_queue, thread, errors), thread, errors)
         finally:
-            with get_stop_signals().deferring(), pausing_garbage_collection():  # Flower shuts Ray down in that thread.
+            with (
+                get_stop_signals().defer_signals(),
+                pausing_garbage_collection(),
+            ):  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 

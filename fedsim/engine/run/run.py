@@ -18,7 +18,7 @@ from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.loop import ignore_phase
+from fedsim.engine.round.loop import noop_phase_callback
 from fedsim.engine.run.checksums import has_rounds_csv_changed
 from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
@@ -169,7 +169,7 @@ def execute_run(
     ray: RaySession | None = None,
     flower: Grid | None = None,
     fork_server: ForkServer | None = None,
-    on_phase: Callable[[str, int], None] = ignore_phase,
+    on_phase: Callable[[str, int], None] = noop_phase_callback,
     callbacks: Callbacks | None = None,
 ) -> Run:
     """Run a scenario from round 1 to its end.
@@ -252,7 +252,7 @@ def resume(
     signals: StopSignals | None = None,
     data: ClientData | None = None,
     ray: RaySession | None = None,
-    on_phase: Callable[[str, int], None] = ignore_phase,
+    on_phase: Callable[[str, int], None] = noop_phase_callback,
     repeated_overrides: Overrides = (),
 ) -> Run:
     """Resume the run in a folder. The result is the same as if the run had never stopped.

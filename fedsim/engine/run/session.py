@@ -31,7 +31,7 @@ from fedsim.engine.checkpoint.storage import VerifiedCheckpoint, find_newest_che
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.loop import AnyRoundLoop, RunState, ignore_phase
+from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_phase_callback
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
@@ -131,7 +131,7 @@ class RunSession:
         ray: RaySession | None = None,
         flower: Grid | None = None,
         fork_server: ForkServer | None = None,
-        on_phase: Callable[[str, int], None] = ignore_phase,
+        on_phase: Callable[[str, int], None] = noop_phase_callback,
         stop_after_round: int | None = None,
         hash: str | None = None,
         callbacks: Callbacks | None = None,
@@ -220,10 +220,10 @@ class RunSession:
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
                 self._emit_notice(line, kind="data")
-        with self.signals.handling(), ExitStack() as shutdown:
+        with self.signals.install_handlers(), ExitStack() as shutdown:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
-                with self.signals.handling(), gpu.explaining_gpu_errors():
+                with self.signals.install_handlers(), gpu.explaining_gpu_errors():
                     status = yield from self._open_backend_and_train(shutdown)
             except Stopped as stop:
                 status, error = "interrupted", stop
@@ -233,7 +233,7 @@ class RunSession:
             except Exception as failure:
                 error = explain_error(self.scenario, failure)
             finally:
-                with self.signals.deferring():  # A signal here would leave the folder without a summary.
+                with self.signals.defer_signals():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
                     summary = self._build_summary(status, str(error) if error else None)
                     summary = self._finish_run(summary, status)
@@ -288,10 +288,13 @@ class RunSession:
             try:
                 yield from self._train_with_rollback(loop)
                 # Shutting down hosts takes a while, and a signal could save nothing more.
-                shutdown.enter_context(self.signals.deferring())
+                shutdown.enter_context(self.signals.defer_signals())
             except KeyboardInterrupt:
                 if loop.last_round > 0:
-                    with self.signals.deferring(), suppress(FedsimError):  # The signal may have stopped the hosts too.
+                    with (
+                        self.signals.defer_signals(),
+                        suppress(FedsimError),
+                    ):  # The signal may have stopped the hosts too.
                         grid.set_wait_timeout(SAVE_AFTER_SIGNAL_S)
                         loop.report_evaluations(wait=True)
                         if self.scenario.strategy.resumable:

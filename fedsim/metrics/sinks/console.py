@@ -221,14 +221,14 @@ def format_result(
         table["store"] = _shorten_path(start.store)
     width = max(map(len, table), default=0)
     if "run" in table:  # other commands accept the id or the name, and the name may be long
-        table["run"] = shorten(table["run"], TERMINAL_WIDTH - len("    ") - width)
+        table["run"] = shorten_text(table["run"], TERMINAL_WIDTH - len("    ") - width)
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()]
 
 
-def shorten(text: str, width: int) -> str:
+def shorten_text(text: str, width: int) -> str:
     """Shorten a text to at most `width` characters, and end it with "..." if it was cut.
 
-    >>> shorten("digits", 6), shorten("digits", 5)
+    >>> shorten_text("digits", 6), shorten_text("digits", 5)
     ('digits', 'di...')
     """
     return text if len(text) <= width else f"{text[: width - 3]}..."

@@ -18,7 +18,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
+from fedsim.core.server_optimizer import (
+    Moments,
+    MomentsWithStepCount,
+    Parameters,
+    ServerStepInfo,
+    UpdateTransform,
+    Vector,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,15 +45,17 @@ class AdaBelief(UpdateTransform):
     eps: Annotated[float, Gt(0)] = 1e-8
     """Added to the second moment in every round, and to its square root."""
 
-    def init(self, params: Parameters) -> CountedMoments:
+    def init(self, params: Parameters) -> MomentsWithStepCount:
         """Return AdaBelief's initial state: both moment estimates are zero."""
-        return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
+        return MomentsWithStepCount(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: CountedMoments, update: Vector, server: ServerStepInfo) -> tuple[CountedMoments, Vector]:
+    def apply(
+        self, state: MomentsWithStepCount, update: Vector, server: ServerStepInfo
+    ) -> tuple[MomentsWithStepCount, Vector]:
         """Divide the bias-corrected first moment by the square root of the bias-corrected second moment."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         # s, from the new m
         second = self.beta2 * state.moments.second + (1 - self.beta2) * (update - first) ** 2 + self.eps
         mean, square = first / (1 - self.beta1**count), second / (1 - self.beta2**count)
-        return CountedMoments(Moments(first, second), count), mean / (np.sqrt(square) + self.eps)
+        return MomentsWithStepCount(Moments(first, second), count), mean / (np.sqrt(square) + self.eps)

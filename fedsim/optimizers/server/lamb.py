@@ -23,7 +23,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
+from fedsim.core.server_optimizer import (
+    Moments,
+    MomentsWithStepCount,
+    Parameters,
+    ServerStepInfo,
+    UpdateTransform,
+    Vector,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,11 +52,13 @@ class Lamb(UpdateTransform):
     weight_decay: Annotated[float, Ge(0)] = 0.0
     """The weight decay coefficient, applied to the direction before it is scaled."""
 
-    def init(self, params: Parameters) -> CountedMoments:
+    def init(self, params: Parameters) -> MomentsWithStepCount:
         """Return LAMB's initial state: both moment estimates are zero."""
-        return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
+        return MomentsWithStepCount(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: CountedMoments, update: Vector, server: ServerStepInfo) -> tuple[CountedMoments, Vector]:
+    def apply(
+        self, state: MomentsWithStepCount, update: Vector, server: ServerStepInfo
+    ) -> tuple[MomentsWithStepCount, Vector]:
         """Compute Adam's direction and scale it to the norm of each tensor."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
@@ -62,4 +71,4 @@ class Lamb(UpdateTransform):
             weight_norm, step_norm = (np.sqrt(np.sum(vector[start:end] ** 2)) for vector in (x, step))
             if weight_norm > 0 and step_norm > 0:
                 step[start:end] *= weight_norm / step_norm
-        return CountedMoments(Moments(first, second), count), step
+        return MomentsWithStepCount(Moments(first, second), count), step

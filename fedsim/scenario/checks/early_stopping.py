@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.metrics.registry import check_rankable, check_target_range, get_metric_definition
+from fedsim.metrics.registry import check_target_range, find_ranking_problem, get_metric_definition
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.task import LearningTask
@@ -20,7 +20,7 @@ def check_stop_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
     task_metrics = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in task_metrics}
-    message = check_rankable(stop.metric)
+    message = find_ranking_problem(stop.metric)
     if message is not None:
         yield ("stop", "metric"), message
     elif task_metrics and _is_task_metric(stop.metric) and stop.metric not in measured:

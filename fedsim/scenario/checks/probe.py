@@ -80,7 +80,7 @@ def check_probed_strategy(probe: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("probe.family")
-def check_probed_family(probe: Any) -> ProblemIterator:
+def check_extra_probe_strategies(probe: Any) -> ProblemIterator:
     """Check the additional strategies whose bias and variance the probe estimates (`probe.family`).
 
     They must be linear in the client updates and have no drift correction, because the probe reuses the client updates

@@ -71,7 +71,7 @@ class ParsedSearch:
     """The bounds of each range and all values of each list in the search space. Each must give a valid scenario."""
 
     @property
-    def ranges(self) -> dict[str, tuple[Any, ...]]:
+    def range_keys(self) -> dict[str, tuple[Any, ...]]:
         """The hyperparameters that are searched over a continuous or integer range, each mapped to an empty tuple."""
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 

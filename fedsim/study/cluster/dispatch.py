@@ -78,7 +78,7 @@ def run_on_cluster(
     Stopped : a signal arrived. The machines have saved their runs.
     """
     report = on_progress or log.info
-    with signals.handling(), connected_to_cluster(address):
+    with signals.install_handlers(), connected_to_cluster(address):
         from fedsim.backends.ray.version_check import check_versions
 
         signals.reinstall_handlers()  # Ray has replaced the signal handlers.
@@ -170,12 +170,12 @@ class _Dispatcher:
                 ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
                 self._loss_detector.check()
                 for task in ready:
-                    with self._signals.deferring():  # Store finished runs even if a signal arrives.
+                    with self._signals.defer_signals():  # Store finished runs even if a signal arrives.
                         waiting.extend(self._receive_results(task))
         except ClusterLostError:  # The machines cannot be asked to save.
             raise
         except BaseException:
-            with self._signals.deferring():
+            with self._signals.defer_signals():
                 self._interrupt_machines()
             raise
 

@@ -88,7 +88,7 @@ def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
         try:
             with (
                 using_transferred_files(workspace / "files", task.driver_home),
-                signals.handling(),
+                signals.install_handlers(),
                 SequentialRunner(signals) as runner,
             ):
                 run_together({number: runner.run_job(job) for number, job in jobs.items()}, on_result)

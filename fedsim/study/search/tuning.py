@@ -24,7 +24,7 @@ from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuning import Tuning, TuningResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import replace_key_aliases, resolve_field_name
-from fedsim.metrics.registry import MAIN_METRICS, check_rankable
+from fedsim.metrics.registry import MAIN_METRICS, find_ranking_problem
 from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
@@ -82,7 +82,7 @@ class TuningRequest:
         count = index(seeds)
         if count < 1:
             raise ScenarioError(f"--tune-seeds: must be at least 1, got {count}")
-        if metric is not None and (problem := check_rankable(metric)) is not None:
+        if metric is not None and (problem := find_ranking_problem(metric)) is not None:
             raise ScenarioError(f"--tune-metric: {problem}")
         return cls(axes, count, metric)
 

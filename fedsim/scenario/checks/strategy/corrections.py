@@ -19,7 +19,7 @@ from fedsim.task import LearningTask
 
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
-def check_correction_fits(
+def check_correction_is_compatible(
     strategy: Any, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
 ) -> ProblemIterator:
     """Check that a client drift correction works with the aggregation rule, local training and participation."""
