@@ -141,7 +141,7 @@ def strategy(
 def _build_minimal_scenario(
     name: str | Rule, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
 ) -> Scenario:
-    """Build a minimal scenario with this rule and participation process, in order to validate them."""
+    """Build a placeholder scenario in order to validate an aggregation rule and a client participation process."""
     return from_dict(
         {
             "name": "flower",
@@ -163,7 +163,7 @@ class ServerAppStrategy(RuleStrategy):
     """
 
     def __init__(self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg) -> None:
-        super().__init__(rule, population, self._choose_connected, 1, measures_variance=False)
+        super().__init__(rule, population, self._choose_connected_participants, 1, measures_variance=False)
         self._sample_clients, self._evaluation = choose, evaluation
         self._client_of_node: dict[int, int] = {}
         self._connected_clients: set[int] = set()
@@ -174,7 +174,7 @@ class ServerAppStrategy(RuleStrategy):
         """Log the aggregation rule and the number of clients when Flower starts the strategy."""
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
 
-    def _choose_connected(self, round: int) -> Ids:
+    def _choose_connected_participants(self, round: int) -> Ids:
         """Return a round's participants: the sampled clients that are connected."""
         return np.array(
             [client for client in self._sample_clients(round).tolist() if client in self._connected_clients], np.int64
@@ -184,7 +184,7 @@ class ServerAppStrategy(RuleStrategy):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Build the training messages for this round's participants, in the same format as Flower's FedAvg."""
-        self._update_connected(grid, wait=self._model is None)
+        self._update_connected_clients(grid, wait=self._model is None)
         if self._model is None or server_round == 1:  # `start` may be called again, with other arrays.
             self._model = _ModelLayout.from_arrays(arrays)
             self.layout, self.num_buffer_values = self._model.layout, self._model.layout.buffers.size
@@ -243,8 +243,8 @@ class ServerAppStrategy(RuleStrategy):
         """Average the clients' evaluation metrics, as Flower's FedAvg does."""
         return self._evaluation.aggregate_evaluate(server_round, replies)
 
-    def _update_connected(self, grid: Grid, *, wait: bool) -> None:
-        """Update the set of connected clients, and assign numbers to new nodes."""
+    def _update_connected_clients(self, grid: Grid, *, wait: bool) -> None:
+        """Refresh which clients are connected to the Flower server, and give each new Flower node a client id."""
         node_ids, count = sorted(grid.get_node_ids()), self.population.num_clients
         last_change = time.monotonic()
         wait = wait and not isinstance(grid, FixedGrid)  # On fedsim's own grids, a missing node is absent on purpose.
@@ -262,7 +262,10 @@ class ServerAppStrategy(RuleStrategy):
 
 
 def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
-    """Return the client number of a Flower node: its index on fedsim's back ends, or else the lowest unused number."""
+    """Return the fedsim client id to assign to a newly connected Flower node.
+
+    This is the node's index if fedsim simulates the nodes, and otherwise the lowest unused id.
+    """
     if isinstance(grid, FixedGrid):
         return node - FIRST_NODE_ID
     return next(number for number in range(count) if number not in taken.values())
@@ -330,7 +333,10 @@ class _ModelLayout:
 
 
 class _ReceivedUpdates:
-    """Wraps the updates that Flower clients have sent in a trainer's interface, so that fedsim can aggregate them."""
+    """A stand-in for a local trainer that returns the updates already received from Flower clients.
+
+    It lets fedsim aggregate these updates with the same code as the updates of its own simulated clients.
+    """
 
     carries_batches = False
 
@@ -339,7 +345,7 @@ class _ReceivedUpdates:
         self.deltas: Mapping[int, tuple[Parameters, Parameters]] = {}
 
     def train_lanes(self, params: Any, clients: Ids, round: int, **options: Any) -> Iterator[LaneResult]:
-        """Yield the update and the buffers that each client has sent, as if the client had just trained here."""
+        """Yield the model update and buffers already received from each Flower client, in place of local training."""
         ones = np.ones(1, np.int64)
         for client in clients.tolist():
             trained, delta = self.deltas[client]

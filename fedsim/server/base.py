@@ -147,9 +147,10 @@ class ServerStrategy(Strategy):
         return ((state.params, None),)
 
     def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the server's running means of the clients' stored vectors, to check them for rounding error.
+        """Yield the means of per-client vectors that the server updates incrementally, to check their rounding error.
 
-        Each item has the name of the stored vector, its running mean, and the clients' weights (N,) in that mean.
+        An example is FedVARP's mean of the clients' stored updates. Each item has the name of the vector, its running
+        mean, and the clients' weights (N,) in that mean.
         """
         yield from ()
 

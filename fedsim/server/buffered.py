@@ -34,7 +34,9 @@ from fedsim.server.strategy import RuleStrategy
 
 
 class BufferedStrategy(RuleStrategy):
-    """Runs an aggregation rule asynchronously: each server step aggregates one buffer of arrived updates.
+    """Runs an aggregation rule on an asynchronous server, as in FedBuff.
+
+    The server collects arriving client updates in a buffer, and updates the global model when the buffer is full.
 
     Parameters
     ----------
@@ -69,13 +71,13 @@ class BufferedStrategy(RuleStrategy):
         state, step = self.state, self.cursor.move_to(server_round)
         assert state is not None, "`initialize_state` must be called first"
         assert state.in_flight is not None
-        self._versions = {**state.in_flight.versions, server_round - 1: self._build_model_version(state, step)}
+        self._versions = {**state.in_flight.versions, server_round - 1: self._snapshot_global_model(state, step)}
         self._slots = dict(zip(state.in_flight.trained.tolist(), state.in_flight.slots.tolist(), strict=True))
         arrivals: dict[int, list[Job]] = {}
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
         tasks = super().choose_tasks(server_round)
-        ahead = self._choose_jobs_to_precompute(arrivals)
+        ahead = self._choose_client_jobs_to_train_early(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}
@@ -84,18 +86,21 @@ class BufferedStrategy(RuleStrategy):
         for node, task in tasks.items():
             jobs = arrivals.get(node, [])
             work = BufferedWork(
-                self._build_assignments(jobs), self._build_assignments(ahead.get(node, [])), models, orders
+                self._build_job_assignments(jobs), self._build_job_assignments(ahead.get(node, [])), models, orders
             )
             tasks[node] = replace(
-                task, params=state.params[:0], instructions=self._gather_client_values(jobs), buffered=work
+                task, params=state.params[:0], instructions=self._gather_client_instructions(jobs), buffered=work
             )
         return tasks
 
     def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
         return records.build_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
-    def _build_model_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
-        """Return the current global model together with the extra data for the clients that start training from it."""
+    def _snapshot_global_model(self, state: ServerState, step: ServerStep) -> ModelVersion:
+        """Snapshot the current global model for the asynchronous clients that start training from it now.
+
+        The snapshot includes any extra data that the strategy sends to these clients with the model.
+        """
         jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
         order = (
             self.build_instructions(state, Cohort(step.number, list_clients(jobs))).to_float32()
@@ -111,8 +116,11 @@ class BufferedStrategy(RuleStrategy):
             return ModelVersion(state.params)
         return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
 
-    def _gather_client_values(self, jobs: Sequence[Job]) -> ClientInstructions:
-        """Return the per-client values that the strategy sent to the clients of `jobs` when they started training."""
+    def _gather_client_instructions(self, jobs: Sequence[Job]) -> ClientInstructions:
+        """Return the per-client values that the strategy sent with the model when these training jobs started.
+
+        In asynchronous training, a job is one client's local training, and it may have started several steps ago.
+        """
         numbers: dict[str, list[float]] = {}
         for job in jobs:
             version = self._versions[job.version]
@@ -124,11 +132,11 @@ class BufferedStrategy(RuleStrategy):
             else NO_INSTRUCTIONS
         )
 
-    def _choose_jobs_to_precompute(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
-        """Choose the clients that each node trains in one batch now, including some whose updates will arrive later.
+    def _choose_client_jobs_to_train_early(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
+        """Choose the asynchronous training jobs (one client's local training each) that each node computes now.
 
-        A node trains only if one of its arriving updates is not computed yet. It fills its last batch with the
-        jobs that will arrive soonest. Each job gets a storage slot for its update.
+        A node trains only if an update that arrives in this server step is not computed yet. For speed, it fills its
+        last batch of clients with the jobs that will arrive soonest. Each job gets a storage slot for its update.
         """
         if not self._lane_size:
             return {}
@@ -151,18 +159,19 @@ class BufferedStrategy(RuleStrategy):
             self._slots.update(zip((job.number for job in chosen[node]), free, strict=False))
         return chosen
 
-    def _build_assignments(self, jobs: Sequence[Job]) -> tuple[JobAssignment, ...]:
+    def _build_job_assignments(self, jobs: Sequence[Job]) -> tuple[JobAssignment, ...]:
         return tuple(JobAssignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
 
     def _choose_cohort(self, round: int) -> Cohort:
         return self.cursor.move_to(round).cohort
 
-    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Return the weighted sums that the nodes must compute, except those of past global models.
+    def _build_sum_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
+        """Return the weighted sums of client updates that the nodes must compute for an asynchronous server step.
 
-        The server holds the past models, so it computes these sums itself.
+        If the aggregation rule also asks for sums over past global models, these are set aside. The server holds those
+        models, so it computes these sums itself.
         """
-        requests = super()._build_requests(state, cohort)
+        requests = super()._build_sum_requests(state, cohort)
         self._lag_requests = {
             name: request
             for name, request in requests.items()
@@ -170,7 +179,7 @@ class BufferedStrategy(RuleStrategy):
         }
         return {name: request for name, request in requests.items() if name not in self._lag_requests}
 
-    def _find_delivered_positions(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
+    def _find_arrived_update_indices(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
         """Return the positions in the server's buffer of the updates that arrived, leaving out failed clients."""
         delivered = {number for reply in replies for number in reply.jobs}
         return [
@@ -179,28 +188,34 @@ class BufferedStrategy(RuleStrategy):
             if job.number in delivered
         ]
 
-    def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+    def _build_cohort_from_replies(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         for number in (number for reply in replies for number in reply.postponed):
             del self._slots[number]  # The job failed ahead of its arrival. It trains again, and is reported then.
-        delays = invited.staleness[self._find_delivered_positions(invited, replies)]
-        return replace(super()._build_received_cohort(invited, replies), delays=delays)
+        delays = invited.staleness[self._find_arrived_update_indices(invited, replies)]
+        return replace(super()._build_cohort_from_replies(invited, replies), delays=delays)
 
-    def _add_server_side_terms(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Add the weighted sums of (a client's starting model - the current model), which the server computes."""
+    def _add_server_terms_to_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+        """Complete the aggregation rule's weighted sums with those that the asynchronous server computes itself.
+
+        These sum, over the arrived updates, the global model that the client started from minus the current one.
+        """
         assert self.state is not None
         sums, size = (
-            dict(super()._add_server_side_terms(sums, invited, replies)),
+            dict(super()._add_server_terms_to_sums(sums, invited, replies)),
             len(self.state.params) - self.num_buffer_values,
         )
         for name, request in self._lag_requests.items():
             current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
-            for position in self._find_delivered_positions(invited, replies):
+            for position in self._find_arrived_update_indices(invited, replies):
                 start = self._versions[invited.round - 1 - int(invited.staleness[position])].params[:size]
                 sums[name] += request.fresh[position] * (start - current)
         return sums
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Aggregate one buffer of updates into the global model, and drop model versions that no client still uses."""
+        """Aggregate the client updates in the asynchronous server's buffer into the global model.
+
+        Past versions of the global model are dropped once no client is training from them.
+        """
         outcome, step = super().step(server_round, replies), self.cursor.move_to(server_round)
         assert self.state is not None, "`step` sets the state"
         slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}

@@ -49,7 +49,10 @@ class ClusterState(VariableSizeState):
     strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
     def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
-        """Return a placeholder state for loading a checkpoint, with the same clusters as that checkpoint."""
+        """Return a placeholder state of clustered FL into which a checkpoint's `arrays` can be loaded.
+
+        It has as many clusters as the checkpoint, with the same clients in each.
+        """
         # A checkpoint stores the state of cluster k under the name `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         cluster_of, params = arrays["of"], self.server_states[0].params
@@ -61,8 +64,8 @@ class ClusterState(VariableSizeState):
 
 
 @dataclass(frozen=True)
-class _ClusterRound:
-    """One cluster's part of the current round: its members, its `RuleStrategy`, and how many messages it sent."""
+class _ClusterRoundState:
+    """One client cluster in the current round of clustered FL: its clients, strategy and number of messages sent."""
 
     model: int
     members: Ids
@@ -103,7 +106,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             create_initial_model,
             projection,
         )
-        self._clusters: list[_ClusterRound] = []
+        self._clusters: list[_ClusterRoundState] = []
         self._round_state: ClusterState | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._num_extra_models = 0
@@ -127,7 +130,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             self.create_cluster_strategy(np.flatnonzero(cluster_of == k)).initialize_state(start)
             for k, start in enumerate(starts)
         )
-        self.state = self._build_combined_state(
+        self.state = self._build_mean_model_state(
             ClusterState(self.rule.start(self.population), cluster_of, states, self)
         )
         return self.state
@@ -143,15 +146,18 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         )
 
     def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield each cluster's running means of its clients' stored vectors, as (name, mean, client weights)."""
+        """Yield, for each client cluster, the means of per-client vectors that the server updates incrementally.
+
+        An example is FedVARP's mean of the clients' stored updates. Each item is (name, mean, client weights).
+        """
         clusters: ClusterState = state.rule
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
             for name, mean, weights in self.create_cluster_strategy(members).list_running_means(cluster_state, round):
-                yield name, mean, self._expand_to_all_clients(members, weights)
+                yield name, mean, self._expand_weights_to_all_clients(members, weights)
 
-    def _expand_to_all_clients(self, members: Ids, weights: Vector) -> Vector:
-        """Expand the weights of some clients to a vector (N,) that is 0 for the others."""
+    def _expand_weights_to_all_clients(self, members: Ids, weights: Vector) -> Vector:
+        """Expand the weights of one cluster's clients to a vector over all N clients, with 0 for the other clients."""
         expanded = np.zeros(self.population.num_clients)
         expanded[members] = weights
         return expanded
@@ -165,10 +171,10 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         cohort = Cohort(server_round, self.participation(server_round))
         clusters: ClusterState = state.rule
         query = self.rule.build_query(clusters.clustering, cohort)
-        self._num_extra_models = self._count_extra_models(clusters, query)
+        self._num_extra_models = self._count_extra_model_downloads(clusters, query)
         if query is not None:
             clustering, placement = self.rule.assign_clients(
-                clusters.clustering, cohort, self._query_clients(query, clusters, server_round, nodes)
+                clusters.clustering, cohort, self._collect_clustering_features(query, clusters, server_round, nodes)
             )
             clusters = replace(clusters, clustering=clustering)
             if placement is not None:
@@ -186,30 +192,33 @@ class ClusterStrategy(ServerStrategy, RunConstant):
                     server_round, records.build_array_record(params=cluster_state.params), config, grid
                 )
             )
-            self._clusters.append(_ClusterRound(model, members, strategy, len(cluster_messages)))
+            self._clusters.append(_ClusterRoundState(model, members, strategy, len(cluster_messages)))
             messages += cluster_messages
         return messages
 
-    def _query_clients(
+    def _collect_clustering_features(
         self, query: ClientQuery, clusters: ClusterState, round: int, grid: NodeGrid
     ) -> npt.NDArray[Any]:
         """Return the data on which clients are clustered, one row per client: losses under all models, or updates."""
         clients = np.arange(len(clusters.cluster_of)) if query.clients is None else query.clients
         if query.kind == "losses":
             models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
-            return self._collect_client_rows(grid, "compute_client_losses", models, clients)
+            return self._collect_per_client_vectors(grid, "compute_client_losses", models, clients)
         rows = np.zeros((len(clients), self._projection.width))
         for model, cluster_state in enumerate(clusters.server_states):
             positions = np.flatnonzero(clusters.cluster_of[clients] == model)
             if len(positions):
                 arguments = cluster_state.params, clients[positions], round, self._projection
-                rows[positions] = self._collect_client_rows(grid, "project_updates", *arguments)
+                rows[positions] = self._collect_per_client_vectors(grid, "project_updates", *arguments)
         return rows
 
-    def _collect_client_rows(
+    def _collect_per_client_vectors(
         self, grid: NodeGrid, method: str, params: Parameters, clients: Ids, *arguments: Any
     ) -> npt.NDArray[Any]:
-        """Call `method(params, clients, *arguments)` on each node with its own clients. Return one row per client."""
+        """Have the nodes compute one vector for each of the given clients, and return the vectors as rows of an array.
+
+        Each node runs `method(params, clients, *arguments)` on its own clients, for example to get their losses.
+        """
         positions = dict(group_by_node(clients, self.num_nodes))
         calls = {node: (params, clients[indices], *arguments) for node, indices in positions.items()}
         answers = grid.call_nodes(method, calls)
@@ -221,9 +230,11 @@ class ClusterStrategy(ServerStrategy, RunConstant):
     def _reassign_clients(
         self, clusters: ClusterState, placement: ClusterAssignment, round: int, grid: NodeGrid
     ) -> ClusterState:
-        """Move clients and their per-client state between clusters, and recompute the affected running means.
+        """Move clients to their newly assigned clusters, along with the state that the server keeps for each client.
 
-        The per-client arrays of a state are found by their length, in a state that was built for a model of size 0.
+        A changed cluster's means over its clients, such as that of their stored updates, are recomputed. To tell which
+        arrays of a state are per client, this builds the state for a model with no parameters, and takes the arrays
+        whose length is the number of clients.
         """
         count = self.population.num_clients
         if self._per_client_arrays is None:
@@ -251,14 +262,16 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             moved = restore_state(
                 strategy.initialize_state(clusters.server_states[origin].params), {**before[origin], **member_arrays}
             )
-            states.append(self._recompute_means(strategy, moved, round, grid))
+            states.append(self._recompute_stored_vector_means(strategy, moved, round, grid))
         return replace(clusters, cluster_of=placement.client_models, server_states=tuple(states))
 
-    def _recompute_means(self, strategy: RuleStrategy, state: ServerState, round: int, grid: NodeGrid) -> ServerState:
-        """Recompute a cluster's running means from its clients' stored vectors, after its members have changed."""
+    def _recompute_stored_vector_means(
+        self, strategy: RuleStrategy, state: ServerState, round: int, grid: NodeGrid
+    ) -> ServerState:
+        """Recompute a cluster's means of its clients' stored updates or control variates, after its clients changed."""
 
         def recompute_mean(name: str, shares: Vector) -> Vector:
-            return grid.recompute_memory_sum(self._expand_to_all_clients(strategy.client_ids, shares), name)
+            return grid.recompute_memory_sum(self._expand_weights_to_all_clients(strategy.client_ids, shares), name)
 
         if strategy.correction is not None:
             correction_state = state.correction
@@ -279,7 +292,10 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return replace(state, rule=replace_array(state.rule, running_mean, recompute_mean(DELTA, weights)))
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Aggregate the replies into each cluster's model. The replies must be in the same order as the messages."""
+        """Aggregate the clients' updates into the model of their cluster, and return the round's details.
+
+        The replies must be in the same order as the training messages that they answer.
+        """
         assert self._round_state is not None, "`configure_train` must be called first"
         remaining, results, states = list(replies), [], list(self._round_state.server_states)
         assert len(remaining) == sum(cluster.messages for cluster in self._clusters), "every message has its reply"
@@ -289,12 +305,12 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             assert cluster.strategy.state is not None, "`step` sets the state"
             states[cluster.model] = cluster.strategy.state
         before, clusters = self._round_state, replace(self._round_state, server_states=tuple(states))
-        self.state = self._build_combined_state(clusters)
+        self.state = self._build_mean_model_state(clusters)
         vectors = {"cluster": clusters.cluster_of, **self.rule.get_report_arrays(clusters.clustering)}
         combined = (
             replace(results[0], previous_rule_state=before)
             if len(results) == 1
-            else self._combine_results(before, results)
+            else self._combine_cluster_results(before, results)
         )
         cluster_diagnostics = Diagnostics({"num_clusters": float(len(np.unique(clusters.cluster_of)))}, vectors)
         diagnostics = Diagnostics(
@@ -304,29 +320,32 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return replace(
             combined,
             diagnostics=diagnostics,
-            extra_bytes=self._add_extra_model_bytes(combined.extra_bytes, self._num_extra_models),
+            extra_bytes=self._add_cluster_model_downloads(combined.extra_bytes, self._num_extra_models),
         )
 
     def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         assert self.state is not None, "`initialize_state` must be called first"
         clusters: ClusterState = self.state.rule
-        num_extra_models = self._count_extra_models(
+        num_extra_models = self._count_extra_model_downloads(
             clusters, self.rule.build_query(clusters.clustering, Cohort(round, np.zeros(1, np.int64)))
         )
         cluster_bytes = self.create_cluster_strategy(np.arange(self.population.num_clients)).predict_extra_bytes(
             round, clusters.server_states[0]
         )
-        return self._add_extra_model_bytes(cluster_bytes, num_extra_models)
+        return self._add_cluster_model_downloads(cluster_bytes, num_extra_models)
 
-    def _count_extra_models(self, clusters: ClusterState, query: ClientQuery | None) -> int:
-        """Return how many additional models each client receives in order to compare their losses."""
+    def _count_extra_model_downloads(self, clusters: ClusterState, query: ClientQuery | None) -> int:
+        """Return how many models of other clusters each client downloads, to find the cluster with the lowest loss."""
         return len(clusters.server_states) - 1 if query is not None and query.kind == "losses" else 0
 
-    def _add_extra_model_bytes(
+    def _add_cluster_model_downloads(
         self, extra_bytes: tuple[int, int] | None, num_extra_models: int
     ) -> tuple[int, int] | None:
-        """Add to a client's (download, upload) bytes the extra models that it downloads to compare their losses."""
+        """Add to a client's (download, upload) bytes the size of the other clusters' models that it downloads.
+
+        In clustered FL methods such as IFCA, a client evaluates every cluster's model to choose its cluster.
+        """
         assert self.state is not None, "`initialize_state` must be called first"
         return (
             None
@@ -334,7 +353,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             else (extra_bytes[0] + num_extra_models * self.state.params.nbytes, extra_bytes[1])
         )
 
-    def _build_combined_state(self, clusters: ClusterState) -> ServerState:
+    def _build_mean_model_state(self, clusters: ClusterState) -> ServerState:
         """Return the server state whose parameters are the weighted mean of the clusters' models."""
         if len(clusters.server_states) == 1:
             return ServerState(clusters.server_states[0].params, clusters, None)
@@ -345,7 +364,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         )
         return ServerState(np.asarray(mean).astype(np.float32), clusters, None)
 
-    def _combine_results(self, before: ClusterState, results: Sequence[RoundResult]) -> RoundResult:
+    def _combine_cluster_results(self, before: ClusterState, results: Sequence[RoundResult]) -> RoundResult:
         """Combine the clusters' round results into one, weighting each cluster by the total weight of its clients."""
         shares = [float(self.population.weights[cluster.members].sum()) for cluster in self._clusters]
         replies: tuple[Reply, ...] = tuple(reply for result in results for reply in result.replies)
@@ -366,16 +385,21 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             cohort_sum=sum_in_order(sums),
             replies=replies,
             failures=tuple(failure for result in results for failure in result.failures),
-            coefficients=self._combine_coefficients(shares, results, order),
-            diagnostics=self._combine_diagnostics(shares, results),
+            coefficients=self._combine_client_coefficients(shares, results, order),
+            diagnostics=self._combine_cluster_metrics(shares, results),
             extra_bytes=next((result.extra_bytes for result in results if result.extra_bytes is not None), None),
-            lora_error=_add_lora_errors([result.lora_error for result in results if result.lora_error is not None]),
+            lora_error=_sum_lora_aggregation_errors(
+                [result.lora_error for result in results if result.lora_error is not None]
+            ),
         )
 
-    def _combine_coefficients(
+    def _combine_client_coefficients(
         self, shares: Sequence[float], results: Sequence[RoundResult], order: Ids
     ) -> Coefficients | None:
-        """Return each client's coefficient in the update of the clusters' mean model. None if a rule is not linear."""
+        """Return the weight of each client's update in the change of the weighted mean of all clusters' models.
+
+        Return None if a cluster's aggregation rule is not linear in the clients' updates.
+        """
         parts = [result.coefficients for result in results if result.coefficients is not None]
         if len(parts) < len(results):
             return None
@@ -387,8 +411,11 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             stale[cluster.members] = share * part.stale
         return Coefficients(fresh, stale)
 
-    def _combine_diagnostics(self, shares: Sequence[float], results: Sequence[RoundResult]) -> Diagnostics:
-        """Combine the clusters' diagnostics: numbers as weighted means, per-client vectors into one vector (N,)."""
+    def _combine_cluster_metrics(self, shares: Sequence[float], results: Sequence[RoundResult]) -> Diagnostics:
+        """Merge the metrics that the client clusters' aggregation rules report into one set of metrics for the round.
+
+        Scalars become weighted means over the clusters. Per-client values are joined into one vector (N,).
+        """
         names = results[0].diagnostics.values
         values = {
             name: sum(share * result.diagnostics.values[name] for share, result in zip(shares, results, strict=True))
@@ -402,9 +429,9 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return Diagnostics(values, vectors, results[0].diagnostics.heuristics)
 
 
-def _add_lora_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
-    """Sum the LoRA aggregation errors of all clusters, and the ranks of their corrections to the base weights.
+def _sum_lora_aggregation_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
+    """In clustered FL with LoRA, sum over the clusters the error of averaging the factors B and A separately.
 
-    The ranks are added because a client may join any cluster.
+    The ranks of the clusters' corrections to the base weights are summed too, because a client may join any cluster.
     """
     return LoraAggregationError(*map(sum, zip(*map(astuple, results), strict=True))) if results else None

@@ -77,7 +77,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         with _seed_global_generators(self.seed, server_round):
             messages = list(
                 self.flower_strategy.configure_train(
-                    server_round, model, config, _AvailableGrid(grid, self._cohort, nodes)
+                    server_round, model, config, _AvailableClientsGrid(grid, self._cohort, nodes)
                 )
             )
         for message in messages:
@@ -87,15 +87,15 @@ class FlowerBuiltinStrategy(ServerStrategy):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Aggregate with the Flower strategy, and return its result unchanged."""
-        _, averaged, metrics = self._aggregate_in_order(server_round, replies)
+        """Aggregate the clients' replies with the wrapped Flower strategy, and return its model and metrics."""
+        _, averaged, metrics = self._aggregate_in_client_order(server_round, replies)
         return averaged, metrics
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Aggregate a round's replies with the Flower strategy, and return the round's details for the metrics."""
-        return self._aggregate_in_order(server_round, cast_to_messages(replies))[0]
+        return self._aggregate_in_client_order(server_round, cast_to_messages(replies))[0]
 
-    def _aggregate_in_order(
+    def _aggregate_in_client_order(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[RoundResult, ArrayRecord | None, MetricRecord | None]:
         """Aggregate the replies in the order of the clients, so that the sums do not depend on arrival order."""
@@ -105,7 +105,9 @@ class FlowerBuiltinStrategy(ServerStrategy):
         failed = [message.content for message in messages if records.ACTION_RECORD in message.content]
         ordered = [message for message in messages if records.ACTION_RECORD not in message.content]
         client_buffers = [_pop_model_buffers(message.content) for message in ordered]
-        received = [self._convert_reply(server_round, message, before[: self.layout.size]) for message in ordered]
+        received = [
+            self._convert_flower_reply(server_round, message, before[: self.layout.size]) for message in ordered
+        ]
         averaged, metrics = (None, None)
         if ordered:
             try:
@@ -141,8 +143,8 @@ class FlowerBuiltinStrategy(ServerStrategy):
         )
         return outcome, averaged, metrics
 
-    def _convert_reply(self, round: int, message: Message, before: Parameters) -> Reply:
-        """Convert a Flower reply to a `Reply`, for the round's metrics."""
+    def _convert_flower_reply(self, round: int, message: Message, before: Parameters) -> Reply:
+        """Convert a client's Flower reply to a fedsim `Reply` with the client's update and loss, for the metrics."""
         content = message.content
         local = {name: array.numpy() for name, array in content.array_records[ARRAYS].items()}
         delta = self.layout.flatten(local).astype(np.float64) - before
@@ -153,7 +155,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
         return Reply(client, round, np.array([client]), {"delta": delta}, statistics)
 
 
-class _AvailableGrid:
+class _AvailableClientsGrid:
     """A view of a Flower `Grid` in which only the clients that are available in this round are connected."""
 
     def __init__(self, grid: Grid, cohort: Cohort, nodes: list[int]) -> None:
@@ -184,6 +186,9 @@ def _add_model_buffers(content: RecordDict, layout: Layout, params: Parameters) 
 
 
 def _pop_model_buffers(content: RecordDict) -> Parameters | None:
-    """Remove and return the buffers in a client's reply, because the Flower strategy does not expect them."""
+    """Remove and return the model's buffers, such as batch norm statistics, from a client's Flower reply.
+
+    Flower's built-in strategies are given only the trainable parameters.
+    """
     record: Any = content.pop(BUFFERS, None)
     return None if record is None else record[BUFFERS].numpy()

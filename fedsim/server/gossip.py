@@ -52,7 +52,7 @@ class GossipRoundResult:
 
 @dataclass
 class _RoundInProgress:
-    """The data that the gossip strategy keeps between the messages of one round."""
+    """The state of an unfinished gossip round, kept between its local training and its model averaging."""
 
     present: Ids
     invited: Cohort
@@ -93,7 +93,10 @@ class GossipStrategy(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Build the messages that tell each node which of its clients train. They carry no model."""
+        """Build the Flower messages that tell each node which of its clients train in a gossip round.
+
+        The messages carry no model, because each client trains its own.
+        """
         state = self.state or self.initialize_state()
         present = self.participation(server_round)
         state, training = self.rule.select_training_clients(state, self.environment_info, server_round, present)
@@ -114,7 +117,10 @@ class GossipStrategy(Strategy):
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
     def receive_train_replies(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
-        """Record which clients finished training, and return the failures. A failed client neither sends nor merges."""
+        """Record which clients finished local training in a gossip round, and return the failures.
+
+        A failed client neither sends its model to its neighbors nor averages theirs in this round.
+        """
         current = self._get_round_in_progress(server_round)
         current.trained = decode_replies(replies)
         clients = np.sort(np.concatenate([r.arrays["clients"] for r in current.trained] or [np.zeros(0, np.int64)]))
@@ -162,7 +168,10 @@ class GossipStrategy(Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Build the first messages of an evaluation: nodes exchange sums of their models to get the mean model."""
+        """Build the Flower messages that start a gossip evaluation by computing the mean of all clients' models.
+
+        For this, each node shares the sum of its own clients' models.
+        """
         return self._build_messages(
             {node: encode_action("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid
         )
@@ -177,7 +186,7 @@ class GossipStrategy(Strategy):
         return self._build_messages(contents, EVALUATE_MESSAGE_TYPE, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Return None, because the training loop computes the evaluation metrics from the replies itself."""
+        """Skip Flower's aggregation of evaluation results, because the gossip training loop computes the metrics."""
         return None
 
     def summary(self) -> None:
@@ -201,7 +210,7 @@ class GossipStrategy(Strategy):
         return self._round
 
     def _build_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
-        """Wrap each node's content in a Flower message, and count its bytes toward the round's traffic."""
+        """Build one Flower message per node from `contents`, and add the bytes to the gossip round's traffic."""
         ids = sorted(grid.get_node_ids())
         if self._round is not None:
             self._round.bytes_down += sum(count_message_bytes(content) for content in contents.values())
@@ -215,7 +224,7 @@ MIXING_ROW_FIELDS = ("clients", "starts", "senders", "sent", "weights", "targets
 
 
 def decode_replies(replies: Iterable[Message | Reply]) -> tuple[GossipReply, ...]:
-    """Decode the nodes' replies, and sort them by node."""
+    """Decode the Flower messages that the nodes returned in a gossip round, and sort them by node number."""
     decoded = []
     for message in cast_to_messages(replies):
         if message.has_error():

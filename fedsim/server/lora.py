@@ -54,7 +54,10 @@ def measure_aggregation_error(
 
 
 def compute_relative_error(result: LoraAggregationError) -> float:
-    """Return the norm of LoRA's aggregation error divided by the norm of the exact mean product, or 0 if that is 0."""
+    """Return the relative error of averaging the LoRA factors B and A separately instead of their product B A.
+
+    This is the norm of the error divided by the norm of the exact mean product, or 0 if that norm is 0.
+    """
     return sqrt(result.error_square / result.product_square) if result.product_square else 0.0
 
 
@@ -78,9 +81,10 @@ class LoraServer:
     client_ids: Ids
 
     def build_requests(self) -> dict[str, NodeRequest]:
-        """Return the requests for individual client updates that LoRA needs in addition to the aggregation rule's sums.
+        """Return the requests that make the nodes send each client's LoRA update individually, and not only sums.
 
-        They cause no additional simulated traffic.
+        The server needs them to measure and correct the error of averaging the LoRA factors separately. They cause no
+        additional simulated traffic.
         """
         by_name: dict[str, NodeRequest] = {UPDATES_REQUEST: ClientRows()} if self.adapters.layer_names else {}
         if self.adapters.lora.updates_base_weights and self.rule.stores_updates:
@@ -88,9 +92,10 @@ class LoraServer:
         return by_name
 
     def build_instructions(self, cohort: Cohort, scale: Vector | None) -> ClientInstructions:
-        """Tell the participants how to rescale their stored updates of the LoRA factor that is frozen in this round.
+        """Return the learning-rate scale factors to send to the participants while a LoRA matrix is frozen.
 
-        `scale` (N,) holds each client's factor for the change in learning rate, or is None if nothing is rescaled.
+        A client keeps its stored update for the frozen matrix (A or B), and must rescale it if the learning rate has
+        changed. `scale` (N,) holds each client's scale factor, or is None if nothing is rescaled.
         """
         paused = self.count_paused_entries(cohort.round)
         return (
@@ -105,7 +110,10 @@ class LoraServer:
         return 0 if paused is None else int(paused.sum())
 
     def mask_paused_factor(self, update: Vector | None, round: int) -> Vector | None:
-        """Set an update (d,) to zero for the LoRA factor that is frozen in a round. Stored updates would move it."""
+        """Zero the entries of the server's update (d,) for the LoRA matrix (A or B) that is frozen in this round.
+
+        Otherwise the clients' stored updates from earlier rounds would change the frozen matrix.
+        """
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         return update if update is None or paused is None else np.where(paused, 0.0, update)
 
@@ -118,7 +126,9 @@ class LoraServer:
         update_coefficients: Coefficients | None,
         rate: float,
     ) -> tuple[ServerState, LoraAggregationError | None]:
-        """Apply the LoRA method's corrections after a server step. Return the final state and the aggregation error.
+        """Finish a server step of federated LoRA: restore any frozen factor, and correct the base weights if needed.
+
+        Return the final server state, and the error that comes from averaging the factors B and A separately.
 
         Parameters
         ----------
@@ -128,7 +138,7 @@ class LoraServer:
         update_coefficients : the coefficients of the rule's update.
         rate : the server's learning rate.
         """
-        after = self._restore_paused_factor(before, after, cohort.round)
+        after = self._restore_frozen_lora_factor(before, after, cohort.round)
         if not self.adapters.layer_names:
             return after, None
         result = measure_aggregation_error(
@@ -149,7 +159,10 @@ class LoraServer:
         return replace(after, params=params), replace(result, base_rank=rank)
 
     def _correct_base_weights(self, params: Parameters, coefficients: Vector, rows: Vector) -> Parameters:
-        """Add FedEx-LoRA's correction to the model's base weights, given the clients' updates `rows` (k, d)."""
+        """Add the error of averaging the LoRA factors separately to the model's base weights, as FedEx-LoRA does.
+
+        This makes the aggregation exact. `rows` (k, d) holds the updates of k clients.
+        """
         params = params.copy()
         with np.errstate(over="ignore", invalid="ignore"):
             for residual, changes in zip(
@@ -160,7 +173,7 @@ class LoraServer:
                 )
         return params
 
-    def _restore_paused_factor(self, before: ServerState, after: ServerState, round: int) -> ServerState:
+    def _restore_frozen_lora_factor(self, before: ServerState, after: ServerState, round: int) -> ServerState:
         """Undo what weight decay and the server optimizer did to the LoRA factor that is frozen in this round."""
         paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
         if paused is None:

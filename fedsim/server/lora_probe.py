@@ -55,21 +55,24 @@ class LoraProductDistances:
             self.adapters.iterate_factors(self.params), self.adapters.iterate_factor_updates(update[None]), strict=True
         )
         total = sum(
-            compute_squared_norm_of_sum(*_factorize_change(*factors, *change, self.rate)) for factors, change in layers
+            compute_squared_norm_of_sum(*_factorize_weight_changes(*factors, *change, self.rate))
+            for factors, change in layers
         )
         return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_factor_mask] ** 2).sum())
 
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distances from which the bias and variance of sampled LoRA updates are estimated.
 
-        These are the distances from the samples' mean weight change to that of `target`, and to that of each sample.
+        Distances are measured between the changes that updates cause in the layers' weights. The first result is from
+        the samples' mean change to the change under the ideal update `target`. The second is from that mean to each
+        sample's change.
         """
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
-        for b, a, d_b, d_a, offset in self._expand_layers_around_mean(mean, deviations, target):
+        for b, a, d_b, d_a, offset in self._iterate_bias_variance_terms(mean, deviations, target):
             covariance = self.rate / len(updates) * sum_products(d_b, d_a)
-            left, right = _factorize_change(b, a, d_b, d_a, self.rate)
+            left, right = _factorize_weight_changes(b, a, d_b, d_a, self.rate)
             cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
             squares += scale**2 * (compute_squared_norms(left, right) - 2 * cross + (covariance**2).sum())
             distance += scale**2 * float(((offset + covariance) ** 2).sum())
@@ -85,9 +88,11 @@ class LoraProductDistances:
         q, others, scale = p * (1 - p), self.adapters.non_factor_mask, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
-        for b, a, u_b, u_a, offset in self._expand_layers_around_mean(mean, contributions, target):
+        for b, a, u_b, u_a, offset in self._iterate_bias_variance_terms(mean, contributions, target):
             covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
-            single = compute_squared_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
+            single = compute_squared_norms(
+                *_factorize_weight_changes(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None])
+            )
             grams = matmul_reproducibly(u_b.swapaxes(1, 2), u_b), matmul_reproducibly(u_a, u_a.swapaxes(1, 2))
             pairs = np.einsum("iab,jab->ij", *grams) + compute_inner_products(
                 u_b, u_a, crossed=True
@@ -97,17 +102,18 @@ class LoraProductDistances:
             variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
         return bias, variance
 
-    def _expand_layers_around_mean(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
-        """Yield, for each LoRA layer, the matrices needed to compare weight changes with that of the mean update.
+    def _iterate_bias_variance_terms(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
+        """Yield, for each LoRA layer, the matrices from which the bias and variance of its weight change are computed.
 
-        They are the factors B and A after applying `mean`, their updates in `rows`, and the difference between the
-        weight changes of `mean` and of `target`, without LoRA's scale.
+        A LoRA update changes a layer's weights through the product B A. Each item holds: the factors B and A after the
+        mean update `mean` is applied; the updates of B and A in `rows`; and the weight change under `mean` minus that
+        under the ideal update `target`, without LoRA's scale.
         """
         split = self.adapters.iterate_factor_updates
         layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
         for (b, a), (mean_b, mean_a), row_changes, target_change in zip(*layers, strict=True):
             moved = b + self.rate * mean_b, a + self.rate * mean_a
-            yield *moved, *row_changes, -sum_products(*_factorize_change(*moved, *target_change, self.rate))
+            yield *moved, *row_changes, -sum_products(*_factorize_weight_changes(*moved, *target_change, self.rate))
 
 
 def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
@@ -119,7 +125,7 @@ def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vect
     others = rows[:, adapters.non_factor_mask]
     gram = matmul_reproducibly(others, others.T)
     for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):
-        gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_change(*factors, *change, 1.0))
+        gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_weight_changes(*factors, *change, 1.0))
     if not np.isfinite(gram).all():  # The run is diverging.
         return np.full(gram.shape, np.nan)
     values, vectors = np.linalg.eigh(gram)
@@ -128,15 +134,18 @@ def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vect
 
 
 def zero_paused_factor(adapters: AdapterLayout, rows: Vector, round: int) -> Vector:
-    """Set updates (..., d) to zero for the LoRA factor that is frozen in a round."""
+    """Zero the entries of model updates (..., d) for the LoRA matrix (A or B) that is frozen in a round."""
     paused = find_paused_entries(adapters.lora, adapters.layout, round)
     return rows if paused is None else np.where(paused, 0.0, rows)
 
 
-def _factorize_change(b: Vector, a: Vector, d_b: Vector, d_a: Vector, rate: float | Vector) -> tuple[Vector, Vector]:
-    """Write the weight changes B dA_i + dB_i (A + rate dA_i) of k LoRA updates as products of two thin matrices.
+def _factorize_weight_changes(
+    b: Vector, a: Vector, d_b: Vector, d_a: Vector, rate: float | Vector
+) -> tuple[Vector, Vector]:
+    """Return the changes that k LoRA updates cause in a layer's weights, each as a product of two low-rank matrices.
 
-    The results have the shapes (k, m, 2 r) and (k, 2 r, n), for a layer of shape (m, n) and rank r.
+    If update i changes the factors B and A by dB_i and dA_i, the weight change is B dA_i + dB_i (A + rate dA_i). The
+    results have the shapes (k, m, 2 r) and (k, 2 r, n), for a layer of shape (m, n) and rank r.
     """
     left = np.concatenate([np.broadcast_to(b, d_b.shape), d_b], axis=2)
     return left, np.concatenate([d_a, a + rate * d_a], axis=1)

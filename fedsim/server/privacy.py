@@ -48,9 +48,9 @@ def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: 
 
 
 def compute_largest_coefficient(rule: FedAvg, population: Population) -> float:
-    """Return the largest coefficient that any client's update can have in the rule's sum.
+    """Return the largest aggregation weight that any client's update can have, to calibrate the privacy noise.
 
-    One client moves the sum by at most this times the norm bound of its update.
+    The sensitivity of the aggregated update is this weight times the clipping norm of a client's update.
     """
     everyone = Cohort(1, np.arange(population.num_clients))
     state = rule.start(np.zeros(0, np.float32), population)

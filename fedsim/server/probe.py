@@ -71,12 +71,12 @@ def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered:
     for name, rule in get_catalog().items():
         if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
             continue
-        if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required, fields(rule))):
+        if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_option, fields(rule))):
             continue
         if rule.asynchronous and not buffered:
             continue
         if rule().get_correction() is None:  # A correction changes the clients' updates, but all rules must share them.
-            rules |= _build_rule_variants(name, rule, numbers)
+            rules |= _build_rule_option_variants(name, rule, numbers)
     return rules
 
 
@@ -133,7 +133,7 @@ def _get_option_default(option: Field[Any]) -> Any:
     return option.default if option.default_factory is MISSING else option.default_factory()
 
 
-def _build_rule_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
+def _build_rule_option_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     hints, forms = get_type_hints(rule), rule.variant_options
     variants = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
@@ -145,7 +145,7 @@ def _build_rule_variants(name: str, rule: type[Any], numbers: Mapping[str, Seque
     return variants
 
 
-def _is_required(option: Field[Any]) -> bool:
+def _is_required_option(option: Field[Any]) -> bool:
     return option.default is MISSING and option.default_factory is MISSING
 
 
@@ -170,17 +170,23 @@ class ProbeEstimate:
     factor_variance: float | None = None
 
     def with_lora_factor_estimate(self, factors: ProbeEstimate) -> ProbeEstimate:
-        """Return a copy that also holds the bias and variance of the LoRA factors, exact ones if available."""
+        """Return a copy of this bias and variance estimate that also holds the values for the LoRA factors B and A.
+
+        The main values describe the product B A. The factors' exact values are used if they are available.
+        """
         if factors.bias2_exact is None:
             return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
         return replace(self, factor_bias2=factors.bias2_exact, factor_variance=factors.variance_exact)
 
     def to_dict(self) -> dict[str, float]:
-        """Return the bias and variance values by field name, leaving out those that are None."""
+        """Return the estimated bias and variance of a strategy's update as a dict, without the values that are None."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def to_metrics(self, tag: str) -> dict[str, float]:
-        """Return the bias and variance values under metric names such as `probe_variance.TAG`, where TAG is `tag`."""
+        """Return the estimated bias and variance of a strategy's update as metrics, such as `probe_variance.fedavg`.
+
+        `tag` is the strategy's label, which becomes the suffix of each metric's name.
+        """
         return {f"probe_{name}.{tag}": value for name, value in self.to_dict().items()}
 
 
@@ -376,7 +382,7 @@ class BiasVarianceProbe:
     def advance_compared_rules(self, compared_states: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
         """Advance the states of the other aggregation rules that the probe compares, given a round's participants."""
         advanced = {}
-        for tag, rule in self._list_stateful_rules(compared_states).items():
+        for tag, rule in self._list_compared_rules_with_state(compared_states).items():
             sums = {name: np.zeros(0) for name in rule.ask(compared_states[tag], cohort)}
             advanced[tag], _ = rule.step(compared_states[tag], cohort, sums)
         return advanced
@@ -404,7 +410,9 @@ class BiasVarianceProbe:
         """
         # All rules see the same cohorts, so that differences come from the rules alone.
         cohorts = cache(partial(self._draw_cohorts, round))
-        compare = partial(self._estimate_all_rules, round, rule_state, compared_states, correction, cohorts, scale)
+        compare = partial(
+            self._estimate_bias_variance_per_rule, round, rule_state, compared_states, correction, cohorts, scale
+        )
         adapters = self.adapters
         if adapters is None:
             return compare(
@@ -428,9 +436,11 @@ class BiasVarianceProbe:
         return ProbeResult(estimates, model.full_update_squared_norm)
 
     def measure_staleness_error(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
-        """Return the squared error that staleness causes in the mean update of the next server step.
+        """Return the squared error in an asynchronous server's next mean update that comes from stale client models.
 
-        This is ||mean_S (delta_i(x_s) - delta_i(x))||^2, where S is the buffer of that step.
+        This is ||mean_S (delta_i(x_s) - delta_i(x))||^2, where S is the set of updates in the server's buffer. Each
+        client trains twice on the same batches: from the old global model x_s that it received, and from the current
+        global model x.
 
         Each client trains on the same batches from its version x_s and from the current model x.
         """
@@ -443,7 +453,7 @@ class BiasVarianceProbe:
             error += np.einsum("i,ij->j", repeats / len(buffer), delayed - current)
         return float(np.einsum("i,i->", error, error))
 
-    def _estimate_all_rules(
+    def _estimate_bias_variance_per_rule(
         self,
         round: int,
         rule_state: RuleState,
@@ -456,15 +466,18 @@ class BiasVarianceProbe:
         sketch: RandomProjection,
         distances: DistanceMeasure = EUCLIDEAN,
     ) -> ProbeResult:
-        """Estimate each rule's bias and variance from all clients' new and stored updates, projected by `sketch`."""
+        """Estimate the bias and variance of the update of the run's aggregation rule and of each rule compared to it.
+
+        `fresh` and `stale` hold all clients' new and stored updates, shortened by the random projection `sketch`.
+        """
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
         estimates = {}
         for tag, rule, state in [
             (OWN_STRATEGY_TAG, self.rule, rule_state),
-            *((t, r, compared_states[t]) for t, r in self._list_stateful_rules(compared_states).items()),
+            *((t, r, compared_states[t]) for t, r in self._list_compared_rules_with_state(compared_states).items()),
         ]:
-            nonlinear_correction = self._get_nonlinear_correction(correction) if tag == OWN_STRATEGY_TAG else None
+            nonlinear_correction = self._get_nonlinear_drift_correction(correction) if tag == OWN_STRATEGY_TAG else None
             is_linear = rule.linear and nonlinear_correction is None
 
             def get_coefficients(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
@@ -479,7 +492,7 @@ class BiasVarianceProbe:
                 num_trained = (
                     self.num_parameters
                     if self.adapters is None
-                    else int(self._zero_paused_factor(np.ones(self.num_parameters), round).sum())
+                    else int(self._zero_frozen_lora_factor(np.ones(self.num_parameters), round).sum())
                 )
                 exact = exact[0], exact[1] + num_trained * noise.deviation**2
             if exact is not None and self.has_explicit_rules:
@@ -497,23 +510,26 @@ class BiasVarianceProbe:
                     compute_nonlinear_update(rule, state, cohort, fresh, stale, nonlinear_correction)
                     for cohort in cohorts
                 ]
-                updates = [self._zero_paused_factor(update, round) for update in updates]
+                updates = [self._zero_frozen_lora_factor(update, round) for update in updates]
             if noise is not None:
-                drawn = (self._draw_noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
+                drawn = (self._draw_privacy_noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
             estimates[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
             if exact is not None:
                 estimates[tag] = replace(estimates[tag], bias2_exact=exact[0], variance_exact=exact[1])
         return ProbeResult(estimates, distances.compute_squared_norm(target))
 
-    def _zero_paused_factor(self, update: Vector, round: int) -> Vector:
+    def _zero_frozen_lora_factor(self, update: Vector, round: int) -> Vector:
         return update if self.adapters is None else zero_paused_factor(self.adapters, update, round)
 
-    def _list_stateful_rules(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
-        """Return the compared aggregation rules whose state is known. An old checkpoint has none for newer rules."""
+    def _list_compared_rules_with_state(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
+        """Return the aggregation rules that the probe compares and that have a state in `compared_states`.
+
+        After resuming from an old release's checkpoint, rules that were added since then have no state.
+        """
         return {tag: rule for tag, rule in self.compared_rules.items() if tag in compared_states}
 
-    def _draw_noise(
+    def _draw_privacy_noise(
         self, noise: GaussianSumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
     ) -> Vector:
         """Draw privacy noise for one sampled cohort, and return the model update that this noise alone would cause."""
@@ -523,11 +539,14 @@ class BiasVarianceProbe:
         )
         if step is None:
             return np.zeros(sketch.width)
-        projected: Vector = sketch.apply(self._zero_paused_factor(step, cohort.round).astype(np.float32)[None])[0]
+        projected: Vector = sketch.apply(self._zero_frozen_lora_factor(step, cohort.round).astype(np.float32)[None])[0]
         return projected
 
-    def _get_nonlinear_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
-        """Return the run's drift correction with its state if it changes the server's update, and otherwise None."""
+    def _get_nonlinear_drift_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
+        """Return the run's client drift correction and its state if the correction also alters the server's update.
+
+        Return None if there is no correction, or if it affects only local training.
+        """
         correction = self.rule.get_correction()
         return None if correction is None or correction.linear else (correction, state)
 
@@ -541,9 +560,9 @@ class BiasVarianceProbe:
         sketch: RandomProjection,
         clients: Ids | None = None,
     ) -> tuple[Vector, Vector]:
-        """Have the hosts compute random projections of the updates and stored updates of some clients; by default all.
+        """Return random projections of the clients' new and stored updates, to estimate bias and variance cheaply.
 
-        The client ids must be ascending.
+        The workers train the clients and compute the projections. `clients` holds ascending ids; the default is all.
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))

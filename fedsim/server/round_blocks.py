@@ -29,7 +29,10 @@ TARGET_BLOCK_S = 0.5
 
 @dataclass(frozen=True)
 class PrecomputedRound:
-    """A round that a worker has run ahead of the main process: the nodes' replies in order, and its duration."""
+    """The result of a training round that a worker ran in advance, for the main process to replay.
+
+    It holds the nodes' replies in order, and the round's duration in seconds.
+    """
 
     replies: Sequence[Reply]
     seconds: float
@@ -68,12 +71,18 @@ class RoundBlockGrid(NodeGrid):
         self._results: dict[int, PrecomputedRound] = {}
 
     def send_work(self, work: RoundWork) -> PendingTasks:
-        """Store a round's training tasks. They are sent later, when `collect` runs several rounds in one message."""
+        """Hold back a round's training tasks instead of sending them to a worker at once.
+
+        To save communication, `collect` later has one worker run several consecutive rounds in one request.
+        """
         assert isinstance(work, Mapping), "this grid accepts only Task objects, not Flower messages"
         return PendingTasks(tasks=work)
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Return a round's replies. If the round has not run yet, have a worker run it and the rounds that follow."""
+        """Return the clients' training results for a round, which a worker may have computed in advance.
+
+        If the round has not run yet, one worker runs it together with the rounds that follow.
+        """
         if not sent.tasks:
             return CollectedReplies()
         round = next(iter(sent.tasks.values())).round
@@ -97,7 +106,10 @@ class RoundBlockGrid(NodeGrid):
         return self._hosts.gather_replies(message_ids)
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes on their hosts."""
+        """Call the method named `method` on some nodes (groups of clients), and return the results by node number.
+
+        `arguments` maps the number of each node to the arguments of its call.
+        """
         return self._hosts.call_nodes(method, arguments)
 
     def pick_one_node_per_host(self) -> list[int]:
@@ -105,7 +117,7 @@ class RoundBlockGrid(NodeGrid):
         return self._hosts.pick_one_node_per_host()
 
     def replace_lost_hosts(self) -> None:
-        """Replace the workers that failed, and discard the rounds that were run ahead."""
+        """Replace the workers that failed, and discard the results of future rounds that were computed in advance."""
         self._results = {}  # They started from a state that the rollback discards.
         self._hosts.replace_lost_hosts()
 
@@ -114,8 +126,8 @@ class RoundBlockGrid(NodeGrid):
         self._hosts.set_wait_timeout(limit_s)
 
     def describe(self) -> dict[str, Any]:
-        """Return the wrapped back end's description for the run's summary."""
+        """Return a description of the back end on which the clients train, for the run's summary.json."""
         return self._hosts.describe()
 
     def close(self) -> None:
-        """Do nothing, because the code that opened the wrapped back end also closes it."""
+        """Leave the workers running. This object only wraps a back end, which its creator shuts down."""

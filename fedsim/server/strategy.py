@@ -113,7 +113,7 @@ class RuleStrategy(ServerStrategy):
         self._round: _RoundInProgress | None = None
 
     @property
-    def _averages_buffers(self) -> bool:
+    def _should_average_model_buffers(self) -> bool:
         return self.layout is not None and self.layout.buffers.writable_size > 0
 
     def initialize_state(self, params: Parameters) -> ServerState:
@@ -138,7 +138,10 @@ class RuleStrategy(ServerStrategy):
         return compute_rescaling_factors(self.learning_rates, state.stored_in_round, round)
 
     def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the server's running means of the clients' stored vectors, as (name, mean, client weights)."""
+        """Yield the means of per-client vectors that the server updates incrementally, as (name, mean, weights).
+
+        Examples are FedVARP's mean of the clients' stored updates and SCAFFOLD's mean control variate.
+        """
         weights, scale = self.population.weights, self.compute_lr_rescaling(state, round)
         if self.correction is not None:
             for name, mean in self.correction.get_stored_vector_means(state.correction).items():
@@ -147,7 +150,7 @@ class RuleStrategy(ServerStrategy):
         if running_mean is not None:
             yield DELTA, running_mean, weights if scale is None else weights * scale
 
-    def _rescale_running_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
+    def _rescale_stored_update_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
         """Return the server's state with its running mean of the stored updates rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
@@ -175,7 +178,10 @@ class RuleStrategy(ServerStrategy):
         ]
 
     def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
-        """Return the Flower record with the global model and other arrays, which all messages of a round share."""
+        """Return the Flower `ArrayRecord` that every node receives in a round.
+
+        It holds the global model, and any other arrays that the strategy sends to all clients.
+        """
         assert self._round is not None, "`choose_tasks` starts a round"
         return records.build_model_record(arrays, self._round.order)
 
@@ -186,20 +192,23 @@ class RuleStrategy(ServerStrategy):
         )
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
-        """Choose a round's participants, and return a task per node: which clients train and which sums to send."""
+        """Choose a round's participants, and return a training task for each node (group of clients).
+
+        A task says which of the node's clients train, and which weighted sums of their updates the node returns.
+        """
         state = self.state
         assert state is not None, "`initialize_state` must be called first"
         if self.learning_rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
-            state = self._rescale_running_mean(self.learning_rates, state, server_round)
+            state = self._rescale_stored_update_mean(self.learning_rates, state, server_round)
         cohort = self._choose_cohort(server_round)
-        requests, scale = self._build_requests(state, cohort), self.compute_lr_rescaling(state, server_round)
+        requests, scale = self._build_sum_requests(state, cohort), self.compute_lr_rescaling(state, server_round)
         if scale is not None:
             requests = {name: request.rescale_stored(scale, cohort.clients) for name, request in requests.items()}
         sum_plan = plan_sums(
             requests, len(cohort), rounds_stored=self.has_rounded_memories, needs_cohort_sum=self.measures_variance
         )
-        if self._averages_buffers:
+        if self._should_average_model_buffers:
             mean = LinearSum(self.population.weights[cohort.clients], of=TRAINED_BUFFERS)
             sum_plan = replace(sum_plan, requests={**sum_plan.requests, BUFFERS: mean})
         order = self.build_instructions(state, cohort)
@@ -213,9 +222,9 @@ class RuleStrategy(ServerStrategy):
         self._round = _RoundInProgress(cohort, sum_plan, order, state)
         tasks = {}
         clients = self.client_ids[cohort.clients]
-        receivers = self._find_model_receivers(state, server_round)
+        receivers = self._find_clients_receiving_model(state, server_round)
         offline = (
-            self._group_by_node(np.setdiff1d(self.client_ids, clients, assume_unique=True))
+            self._group_clients_by_node(np.setdiff1d(self.client_ids, clients, assume_unique=True))
             if self.trains_offline
             else {}
         )
@@ -244,31 +253,37 @@ class RuleStrategy(ServerStrategy):
             )
         return tasks
 
-    def _find_model_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
-        """Return, by node, the clients that replace their local model with the global model before a round."""
+    def _find_clients_receiving_model(self, state: ServerState, round: int) -> dict[int, Ids]:
+        """Return the clients that receive the global model before a round, grouped by node.
+
+        This applies only to strategies in which clients keep their own local model between rounds.
+        """
         if not self.rule.has_client_models:
             return {}
-        return self._group_by_node(self.client_ids[self.rule.select_model_receivers(state.rule, round)])
+        return self._group_clients_by_node(self.client_ids[self.rule.select_model_receivers(state.rule, round)])
 
-    def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
+    def _group_clients_by_node(self, clients: Ids) -> dict[int, Ids]:
         return {node: clients[positions] for node, positions in group_by_node(clients, self.num_nodes)}
 
     def _choose_cohort(self, round: int) -> Cohort:
         """Return the clients that are asked to send an update in a round."""
         return Cohort(round, self.participation(round))
 
-    def _build_received_cohort(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+    def _build_cohort_from_replies(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
         """Return the clients whose updates arrived in a round, with their summed statistics such as the loss."""
         clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
         indices = np.searchsorted(self.client_ids, clients)  # From the run's ids to indices into this population.
         return Cohort(invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies))
 
-    def _add_server_side_terms(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Return the rule's sums with the server's privacy noise added, if there is any."""
+    def _add_server_terms_to_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+        """Add the server's differential privacy noise, if any, to the weighted sums of client updates."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
-    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
-        """Return the sums of client vectors that the aggregation rule and its drift correction need, by name."""
+    def _build_sum_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
+        """Return the weighted sums of client updates or other client vectors that the nodes must compute, by name.
+
+        They are requested by the aggregation rule and by its client drift correction, such as SCAFFOLD.
+        """
         requests = dict(self.rule.ask(state.rule, cohort))
         if self.correction is not None:
             requests |= {
@@ -293,22 +308,22 @@ class RuleStrategy(ServerStrategy):
         assert current.invited.round == server_round, "`step` must follow `choose_participants` of the same round"
         # Replies arrive in any order, and floating-point sums depend on the order.
         received = sorted(_decode_replies(replies), key=lambda reply: reply.node)
-        cohort = self._build_received_cohort(current.invited, received)
+        cohort = self._build_cohort_from_replies(current.invited, received)
         size = len(current.state.params) - self.num_buffer_values
         sums = combine_node_replies(
             [reply.sums for reply in received], current.plan.requests, size, self.num_buffer_values
         )
         raw_sums, correction_sums = current.plan.split_by_requester(sums)
-        rule_sums = self._add_server_side_terms(raw_sums, current.invited, received)
-        rule_state, update = _step_rule(self.rule, current.state.rule, cohort, rule_sums, size)
-        state, update = self._apply_correction(
-            _record_storage_round(current.state, cohort), cohort, correction_sums, update
+        rule_sums = self._add_server_terms_to_sums(raw_sums, current.invited, received)
+        rule_state, update = _run_checked_rule_step(self.rule, current.state.rule, cohort, rule_sums, size)
+        state, update = self._apply_drift_correction(
+            _record_round_of_stored_updates(current.state, cohort), cohort, correction_sums, update
         )
         update = update if self.lora is None else self.lora.mask_paused_factor(update, server_round)
-        averaged = replace(self._average_buffers(state, cohort, sums), rule=rule_state)
+        averaged = replace(self._average_model_buffers(state, cohort, sums), rule=rule_state)
         rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
-        coefficients, adapters = self._compute_coefficients(current.state, cohort), None
+        coefficients, adapters = self._compute_client_coefficients(current.state, cohort), None
         if self.lora is not None:
             self.state, adapters = self.lora.finish_step(current.state, self.state, cohort, sums, coefficients, rate)
         proportional = current.plan.cohort_sum
@@ -322,8 +337,8 @@ class RuleStrategy(ServerStrategy):
             failures=tuple(failure for reply in received for failure in reply.failures),
             coefficients=coefficients,
             diagnostics=self.rule.build_diagnostics(current.state.rule, cohort),
-            extra_bytes=_count_extra_bytes(
-                current.order, current.plan, size, self._count_paused_lora_entries(server_round)
+            extra_bytes=_count_extra_traffic_bytes(
+                current.order, current.plan, size, self._count_frozen_lora_parameters(server_round)
             ),
             lora_error=adapters,
         )
@@ -334,20 +349,20 @@ class RuleStrategy(ServerStrategy):
         assert state is not None, "`initialize_state` must be called first"
         one_client = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
         sum_plan = plan_sums(
-            self._build_requests(state, one_client),
+            self._build_sum_requests(state, one_client),
             1,
             rounds_stored=self.has_rounded_memories,
             needs_cohort_sum=self.measures_variance,
         )
         size = len(state.params) - self.num_buffer_values
-        return _count_extra_bytes(
-            self.build_instructions(state, one_client), sum_plan, size, self._count_paused_lora_entries(round)
+        return _count_extra_traffic_bytes(
+            self.build_instructions(state, one_client), sum_plan, size, self._count_frozen_lora_parameters(round)
         )
 
-    def _count_paused_lora_entries(self, round: int) -> int:
+    def _count_frozen_lora_parameters(self, round: int) -> int:
         return 0 if self.lora is None else self.lora.count_paused_entries(round)
 
-    def _apply_correction(
+    def _apply_drift_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ServerState, Vector | None]:
         """Let the client drift correction, if there is one, update its state and change the aggregated update."""
@@ -358,18 +373,24 @@ class RuleStrategy(ServerStrategy):
         )
         return replace(state, correction=after), update
 
-    def _average_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
-        """Set the global model's buffers to the participants' weighted mean buffers. Empty rounds keep them."""
+    def _average_model_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
+        """Set the global model's buffers, such as batch norm statistics, to their weighted mean over the participants.
+
+        In a round without participants, the buffers stay unchanged.
+        """
         total_weight = float(self.population.weights[cohort.clients].sum())
-        if self.layout is None or not self._averages_buffers or total_weight == 0.0:
+        if self.layout is None or not self._should_average_model_buffers or total_weight == 0.0:
             return state
         params = state.params.copy()
         first, writable = self.layout.size, self.layout.buffers.writable_size
         params[first : first + writable] = sums[BUFFERS][:writable] / total_weight
         return replace(state, params=params)
 
-    def _compute_coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
-        """Return the weights of the new and stored updates in the server's update. None for a nonlinear rule."""
+    def _compute_client_coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
+        """Return the weight of each client's new and stored update in the server's update of a round.
+
+        Return None if the aggregation rule is not linear in the clients' updates.
+        """
         if not self.rule.linear or (self.correction is not None and not self.correction.linear):
             return None
         try:
@@ -387,12 +408,13 @@ class RuleStrategy(ServerStrategy):
         )
 
 
-def _count_extra_bytes(
+def _count_extra_traffic_bytes(
     order: ClientInstructions, sum_plan: SumPlan, size: int, paused: int = 0
 ) -> tuple[int, int] | None:
-    """Return the bytes that a client downloads and uploads besides the model and its update. None if nothing is sent.
+    """Return the bytes that a client downloads and uploads in a round besides the model and its update.
 
-    Each vector has `size` float32 values. Clients do not send the `paused` (frozen) ones, so a count can be negative.
+    An example is SCAFFOLD's control variates. Each vector has `size` float32 values. Clients do not upload the `paused`
+    values of a frozen LoRA matrix, so the upload count can be negative. Return None for a round without communication.
     """
     shared = len(order.shared.keys() - {OWN_MODEL_OFFSET})
     return (
@@ -402,7 +424,9 @@ def _count_extra_bytes(
     )
 
 
-def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:
+def _run_checked_rule_step(
+    rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int
+) -> tuple[RuleState, Vector | None]:
     """Call a rule's `step`. Reject a custom rule that modifies its state in place or returns the wrong shape.
 
     The old state must stay intact, because the coefficients and the probe read it again.
@@ -412,14 +436,17 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
     before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
     after, update = rule.step(state, cohort, copy_for_plugin(rule, sums))
     if _compute_state_checksums(state) != before:
-        raise PluginError(f"{where} changed the state that it was given; return a new state instead")
+        raise PluginError(f"{where} changed the state of the aggregation rule in place; return a new state instead")
     if update is not None and np.shape(update) != (size,):
         raise PluginError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
     return after, update
 
 
 def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
-    """Return a checksum of each array and number in a state, by name; empty if NumPy cannot read them."""
+    """Return a checksum of each array and number in an aggregation rule's state, to detect in-place changes.
+
+    The checksums are keyed by name. The result is empty if NumPy cannot read the values.
+    """
     try:
         flat = {
             name: (array.shape, np.ascontiguousarray(array).reshape(-1)) for name, array in flatten_state(state).items()
@@ -429,8 +456,11 @@ def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
         return {}
 
 
-def _record_storage_round(state: ServerState, cohort: Cohort) -> ServerState:
-    """Note the current round as the time at which each participant last stored its update, if this is tracked."""
+def _record_round_of_stored_updates(state: ServerState, cohort: Cohort) -> ServerState:
+    """Return the server's state with the current round recorded as the date of each participant's stored update.
+
+    This is tracked only if stored updates are rescaled when the learning rate changes.
+    """
     if state.stored_in_round is None:
         return state
     stored_in_round = state.stored_in_round.copy()

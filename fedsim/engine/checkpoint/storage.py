@@ -107,7 +107,9 @@ class VerifiedCheckpoint:
         try:
             arrays = self.read_arrays()
             return restore_state(
-                template if OUTLINE in arrays else _drop_unsaved_probe_rules(template, arrays), arrays, modules
+                template if OUTLINE in arrays else _drop_probe_rules_not_in_checkpoint(template, arrays),
+                arrays,
+                modules,
             )
         except KeyError as error:
             raise NoCheckpointError(
@@ -120,10 +122,11 @@ class VerifiedCheckpoint:
             ) from error
 
 
-def _drop_unsaved_probe_rules(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Allow loading a checkpoint of release 0.1, which measured the bias and variance of fewer strategies.
+def _drop_probe_rules_not_in_checkpoint(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
+    """Remove from the state `template` the probed aggregation rules that a checkpoint of release 0.1 did not save.
 
-    Such a checkpoint does not record the structure of its state, so the template must match the saved strategies.
+    That release measured the bias and variance of fewer rules. Its checkpoints do not record the structure of their
+    state, so they load only into a template with exactly the saved rules.
     """
     progress = getattr(template, "progress", None)
     if progress is None or not getattr(progress, "compared_rule_states", None):
@@ -272,23 +275,25 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
         versions = {str(name): str(value) for name, value in raw["versions"].items()}
         manifest = replace(manifest, versions=versions, found=dict(manifest.found))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
-        raise build_error(f"its manifest cannot be read ({type(error).__name__})") from error
+        raise build_error(f"the checkpoint's manifest cannot be read ({type(error).__name__})") from error
     if run is not None and manifest.run != run:
-        raise build_error(f"it belongs to run {manifest.run}, not to {run}")
+        raise build_error(f"the checkpoint belongs to run {manifest.run}, not to run {run}")
     if manifest.scenario_hash != scenario_hash:
-        raise build_error("it belongs to another scenario")
+        raise build_error("the checkpoint belongs to another scenario")
     if STATE_FILE not in manifest.files or format_folder_name(manifest.round) != path.name:
-        raise build_error(f"its manifest does not match the folder: wrong round, or no entry for {STATE_FILE}")
+        raise build_error(
+            f"the checkpoint's manifest names another round than its folder, or has no entry for {STATE_FILE}"
+        )
     for name, (digest, size) in manifest.files.items():
         if "/" in name or "\0" in name or len(name) > 255:  # A manifest must not name a file outside the folder.
-            raise build_error(f"its manifest names {name[:40]!r}, which is not a valid file name")
+            raise build_error(f"the checkpoint's manifest lists {name[:40]!r}, which is not a valid file name")
         file = path / name
         if not file.is_file():
             raise build_error(f"{name} is missing")
         if file.stat().st_size != size:
-            raise build_error(f"{name} has {file.stat().st_size} bytes instead of {size}")
+            raise build_error(f"the checkpoint file {name} has {file.stat().st_size} bytes instead of {size}")
         if hash_file(file) != digest:
-            raise build_error(f"the sha256 of {name} differs from the one in its manifest")
+            raise build_error(f"the sha256 of {name} differs from the one in the checkpoint's manifest")
     return VerifiedCheckpoint(path, manifest)
 
 

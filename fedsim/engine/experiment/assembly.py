@@ -101,7 +101,7 @@ def build_experiment(
         hashed_inputs = hash_input_files(scenario, inputs or ())
         if inputs is not None:
             require_unchanged(inputs, hashed_inputs, "since this run was planned")
-        experiment = _build_components(scenario, data, hashed_inputs)
+        experiment = _build_experiment_components(scenario, data, hashed_inputs)
         require_unchanged(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
@@ -175,7 +175,9 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _build_components(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
+def _build_experiment_components(
+    scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]
+) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not is_main_thread():
         raise ScenarioError(
             "client.timeout_s: a timeout works only in the main thread; call fedsim from there, or remove this key"
@@ -254,7 +256,7 @@ def _build_components(scenario: Scenario, data: ClientData | None, inputs: tuple
         check_arrival_schedule(experiment.arrival_schedule, scenario.rounds)
     _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
-        _check_probe(strategy, population, size, strategy.name)
+        _check_probe_supports_rule(strategy, population, size, strategy.name)
     return experiment
 
 
@@ -271,7 +273,7 @@ def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
             uplink.check_codec(scenario.uplink, int((~paused).sum()))
 
 
-def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
+def _check_probe_supports_rule(rule: Rule, population: Population, size: int, name: str) -> None:
     """Raise ScenarioError if the bias/variance probe cannot measure the updates of this aggregation rule."""
     text = explain_unsupported_probe(rule, population)
     if text is not None:

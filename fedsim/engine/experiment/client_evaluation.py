@@ -87,11 +87,11 @@ class ClientEvaluation:
         ids, metric, trains = self.evaluator.clients, self.evaluator.metric, ~self.is_held_out
         last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
-        values = {"client": self._compute_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
+        values = {"client": self._compute_value_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
         if from_nodes is not None and self.has_personal_models:
             values["personal"] = from_nodes.personal
         elif self.evaluator.fine_tuning is not None:
-            values["personal"] = self._compute_per_client(
+            values["personal"] = self._compute_value_per_client(
                 models, partial(ClientEvaluator.evaluate_fine_tuned, round=round, run=run)
             )
         if from_nodes is not None and self.evaluates_last_trained:
@@ -113,7 +113,10 @@ class ClientEvaluation:
         return metrics, scores
 
     def _summarize_scores(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
-        """Return statistics of the per-client scores by metric name. Statistics of empty client groups are left out."""
+        """Summarize the clients' individual evaluation scores as named metrics, such as their mean and quantiles.
+
+        A group of clients, such as the held-out ones, gets no metrics if it is empty.
+        """
         metrics, trains = dict[str, float](), ~self.is_held_out
         for kind, values in scores.values.items():
             prefix, counted = f"{kind}_{scores.metric}", scores.get_included_values(kind)
@@ -126,12 +129,15 @@ class ClientEvaluation:
             for lengths, mean in group_by_absence(counted, scores.rounds_absent).items() if kind != "client" else ():
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
-        return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._reported_client_groups}
+        return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._client_groups_with_own_metrics}
 
-    def _compute_per_client(
+    def _compute_value_per_client(
         self, models: ServerModels, evaluate: Callable[[ClientEvaluator, Parameters], Vector]
     ) -> Vector:
-        """Return one value per evaluated client, computed with the model that this client uses."""
+        """Compute one value, such as a score, for each evaluated client, with the server model that this client uses.
+
+        In clustered FL, that is the model of the client's cluster.
+        """
         scores = np.zeros(len(self.evaluator.clients))
         for params, members in models:
             if members is None:
@@ -149,14 +155,17 @@ class ClientEvaluation:
         return ("client", *["personal"] * personal, *["last_seen"] * self.evaluates_last_trained)
 
     @property
-    def _reported_client_groups(self) -> tuple[str, ...]:
+    def _client_groups_with_own_metrics(self) -> tuple[str, ...]:
         return (*["never_seen"] * (len(self._evaluated_model_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
 
     @property
     def metric_names(self) -> tuple[str, ...]:
-        """The names of the metrics that the per-client evaluation reports, without those whose suffix varies."""
+        """The names of the metrics that evaluating on each client's own data adds to a run.
+
+        Metrics whose names end in a variable suffix are not listed.
+        """
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
-        names = [f"num_{key}" for key in self._reported_client_groups]
+        names = [f"num_{key}" for key in self._client_groups_with_own_metrics]
         for kind in self._evaluated_model_kinds:
             groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
             names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]

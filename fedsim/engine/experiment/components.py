@@ -110,16 +110,16 @@ class Experiment:
         return rule
 
     def compute_initial_diagnostics(self) -> tuple[RuleState, Diagnostics]:
-        """Run the aggregation rule on an empty round to learn which metrics it reports. Return (state, metrics).
+        """Find out which metrics the aggregation rule reports, by running it on a round without participants.
 
-        The state is that of a model with no parameters, and the diagnostics are those of a round without participants.
+        Return the rule's initial state, built for a model with no parameters, and the metrics of that round.
         """
         strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return the information that is needed to list, before training, the metrics that a run will report.
+        """Return the facts that determine which metrics a run will report, so that they can be listed before training.
 
         Returns
         -------
@@ -155,7 +155,10 @@ class Experiment:
 
     @cached_property
     def task(self) -> LearningTask | None:
-        """The learning task, with defaults inferred from the targets; None for quadratic objectives."""
+        """The learning task (loss and metrics), with defaults inferred from the dataset's targets.
+
+        It is None for synthetic quadratic objectives, which need no loss function.
+        """
         if isinstance(self.data, QuadraticData):
             return None
         return (self.scenario.task or LearningTask()).fill_defaults(TargetSpec.from_data(self.data))
@@ -201,7 +204,10 @@ class Experiment:
 
     @property
     def personal_state_size(self) -> int:
-        """The number of float32 values that a client stores for personalization and for its last trained model."""
+        """The number of float32 values that each client keeps for personalized FL.
+
+        They cover the client's personal parameters and, if it is kept, the model that the client trained last.
+        """
         return self.trainer.personal_state_size + (
             self.trainer.layout.total_size if self.scenario.evaluate.last_seen else 0
         )
@@ -263,7 +269,10 @@ class Experiment:
 
     @cached_property
     def trainer(self) -> Trainer:
-        """The main process's trainer, which supplies the parameter layout, the initial model and cost estimates."""
+        """The object that implements local training, as built in the main process.
+
+        There it supplies the shapes of the model's parameters, the initial model and estimates of the training cost.
+        """
         numerics.set_reproducible_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
@@ -300,7 +309,7 @@ class Experiment:
 
     @cached_property
     def client_evaluation(self) -> ClientEvaluation | None:
-        """The per-client evaluation, or None if the scenario does not request it."""
+        """The object that evaluates models on each client's own data, or None if the scenario does not request this."""
         if self.scenario.evaluate.clients is None:
             return None
         parts = self.data, self.population, self.task, self.evaluator, self.trainer.segments
@@ -308,7 +317,7 @@ class Experiment:
 
     def create_environment(self) -> ParticipationSimulator:
         """Create the simulation of which clients are available in each round, and which of them reply in time."""
-        environment, server = self._create_round_environment(), self.scenario.buffered_server
+        environment, server = self._create_participation_simulator(), self.scenario.buffered_server
         if server is None:
             return environment
         shared = environment.process, environment.clock, environment.local_steps, environment.model_bytes
@@ -320,14 +329,14 @@ class Experiment:
     def arrival_schedule(self) -> ArrivalSchedule:
         """The schedule on which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
-        environment = self._create_round_environment()
+        environment = self._create_participation_simulator()
         # The strategy's vectors count as message bytes.
         self.create_server_strategy(environment).initialize_state(self.trainer.create_initial_model())
         return build_arrival_schedule(
             self.scenario.buffered_server, environment, self.environment_info, self.scenario.faults
         )
 
-    def _create_round_environment(self) -> ParticipationSimulator:
+    def _create_participation_simulator(self) -> ParticipationSimulator:
         work, method = self.scenario.client, self.scenario.personal
         steps = (
             count_local_steps(work, self.data)

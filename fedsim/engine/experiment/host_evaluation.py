@@ -35,13 +35,16 @@ class HostEvaluation:
             return False
         if self._grid.device != "cpu":
             return True
-        if len(self._nodes) == 1 or not self._is_worth_distributing:
+        if len(self._nodes) == 1 or not self._is_evaluation_worth_splitting:
             return False
         # With h hosts, sharing takes (training + evaluation) / h, and the background takes at least `evaluation`.
         return not can_overlap or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
-        """Split an evaluation's `count` chunks of data among the workers, and return the chunks' results in order."""
+        """Evaluate a model on the workers, which share the `count` chunks of evaluation data between them.
+
+        Return the result of each chunk, in order.
+        """
         parts = self._evaluate_on_nodes(self._nodes[:count], job, count)
         if len(parts) > 1 and not all(part.is_independent for part in parts):
             # The model carries state from one batch to the next, so one host must see all batches, now and later.
@@ -56,12 +59,12 @@ class HostEvaluation:
         return [results[node] for node in nodes]
 
     @cached_property
-    def _is_worth_distributing(self) -> bool:
+    def _is_evaluation_worth_splitting(self) -> bool:
         return self._evaluation_cost * self._experiment.trainer.example_flops >= MIN_FLOPS_TO_DISTRIBUTE
 
     @cached_property
     def _evaluation_cost(self) -> float:
-        """The work of one evaluation, in forward passes of one example."""
+        """The compute cost of evaluating the model once, counted in single-example forward passes."""
         data, per_client = self._experiment.data, self._experiment.client_evaluation
         cost = 0.0 if data.test is None else float(len(data.test))
         if per_client is None:
@@ -74,6 +77,6 @@ class HostEvaluation:
 
     @cached_property
     def _training_cost(self) -> float:
-        """The expected work of the rounds between two evaluations, in forward passes of one example."""
+        """The expected compute cost of training between two evaluations, counted in single-example forward passes."""
         examples = sum(self._experiment.estimate_node_costs().values())
         return TRAINING_TO_FORWARD_RATIO * examples * self._experiment.scenario.evaluate.every

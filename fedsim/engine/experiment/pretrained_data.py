@@ -38,8 +38,8 @@ def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
     if isinstance(data, TextTable):
         data = _tokenize(model, data, find_pad_id(config))
     text_config = config.get_text_config()
-    _check_tokens(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
-    return _prepare_next_tokens(data, text_config.vocab_size) if model.head == "causal_lm" else data
+    _check_token_ids(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
+    return _prepare_next_token_targets(data, text_config.vocab_size) if model.head == "causal_lm" else data
 
 
 def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
@@ -69,7 +69,7 @@ def _read_token_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
     return np.asarray(x[:_CHECKED_ROWS] if isinstance(data, LazyData) else x)
 
 
-def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positions: int) -> None:
+def _check_token_ids(model: HuggingFace, data: Partitioned, vocabulary: int, positions: int) -> None:
     has_ids = data.input_dtype == np.int64 if data.input_fields is None else "input_ids" in data.input_fields.columns
     if not has_ids or len(data.input_shape) != 1:
         raise ScenarioError(
@@ -88,8 +88,11 @@ def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positi
             raise ScenarioError(f"model.path: {model.path} {text}")
 
 
-def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
-    """Prepare next-token targets over the model's vocabulary. Labels that equal the inputs are shifted by one."""
+def _prepare_next_token_targets(data: Partitioned, vocabulary: int) -> Partitioned:
+    """Prepare a text dataset's targets for next-token prediction with a Hugging Face language model.
+
+    The classes are the model's vocabulary. Labels that equal the input tokens are shifted by one position.
+    """
     ids = _read_token_ids(data, data.x)
     if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:
         raise ScenarioError(
@@ -108,7 +111,10 @@ def _shift_labels_left(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
 
 
 def _prepare_images(data: Partitioned, channels: int) -> Partitioned:
-    """Return images with values in [0, 1]. The image processor replaces the dataset's own normalization."""
+    """Return an image dataset with pixel values in [0, 1], as a Hugging Face model's image processor expects.
+
+    The processor's normalization replaces the dataset's own.
+    """
     if len(data.input_shape) != 3 or data.input_shape[0] not in (1, channels):
         raise ScenarioError(
             f"model.head: image_classification needs images ({channels}, height, width) or (1, height, width), "

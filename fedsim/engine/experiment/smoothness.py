@@ -49,10 +49,11 @@ def _compute_logistic_smoothness(x: Any) -> float:
 def compute_compression_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
-    """Return the factor by which EF21-W scales each client's compressed update, or None without `uplink.weights`.
+    """Return each client's scale factor for EF21-W, the variant of error feedback that weights clients by smoothness.
 
-    The factor is the client's objective weight divided by its share of the sum of all smoothness constants. `given`
-    lists these constants, or is "smoothness" to compute them from the data.
+    The factor multiplies the client's compressed update. It is the client's objective weight divided by its share of
+    the sum of all smoothness constants. `given` lists these constants, or is "smoothness" to compute them from the
+    data. Return None if the scenario does not set `uplink.weights`.
     """
     if given is None:
         return None

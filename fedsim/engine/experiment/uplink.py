@@ -55,7 +55,10 @@ def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> 
 
 
 def uploads_stored_vector_changes(rule: Rule, population: Population) -> bool:
-    """Return whether clients upload the change in a stored vector, as SCAFFOLD does for its control variates."""
+    """Return whether clients upload the change in a vector that they keep between rounds.
+
+    For example, SCAFFOLD's clients upload the change in their control variates.
+    """
     empty, empty_cohort = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.get_correction()):
         if part is not None and part.stored_vectors:

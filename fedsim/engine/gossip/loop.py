@@ -28,7 +28,8 @@ from fedsim.strategies.peers.mixing import MixingRows, compute_spectral_gap
 class GossipProgress:
     """The state of a decentralized (gossip) run after a round. The workers save the clients' models separately.
 
-    `window` holds the mixing weights of the latest rounds, for the spectral gap. It starts with empty rows.
+    `window` holds the mixing matrices of the latest rounds, from which the spectral gap metric is computed. It starts
+    with empty rows.
     """
 
     round: int

@@ -48,13 +48,14 @@ def compute_gossip_metrics(
     }
     if clients:
         values["train_loss"] = statistics["loss"] / clients
-    return values | _compute_tensor_metrics(outcome, tensors, int(clients))
+    return values | _compute_per_tensor_metrics(outcome, tensors, int(clients))
 
 
-def _compute_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
-    """Return a gossip round's metrics for each of the model's tensors, averaged over the clients.
+def _compute_per_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
+    """Return, for each tensor of the model, a gossip round's metrics on the variance correction of its weights.
 
-    They describe the variance correction of the weights, and include the largest correction factor.
+    Averaging models shrinks the variance of their weights, and the correction scales it back. The metrics are means
+    over the clients, and also include the largest correction factor.
     """
     replies = (*outcome.train_replies, *outcome.merge_replies)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}

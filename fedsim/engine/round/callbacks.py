@@ -48,7 +48,10 @@ class Callbacks:
             self.pending_metrics[round] = {name: float(value) for name, value in metrics.items()}
 
     def store_evaluation(self, round: int, metrics: Mapping[str, float]) -> None:
-        """Store the evaluation metrics for the callbacks. The initial model's evaluation is queued as round 0."""
+        """Keep the metrics of the latest model evaluation, to pass them to the user's callback functions.
+
+        The evaluation of the initial model is passed to them as round 0.
+        """
         self.latest_evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in metrics.items()}
         if round == 0:
             self.enqueue_metrics(round, {})
@@ -61,7 +64,10 @@ class Callbacks:
             self.deferred_error = error
 
     def dispatch(self) -> None:
-        """Call the callbacks for every queued round. If one fails, raise PluginError with its file and line."""
+        """Call the user's callback functions with the metrics of each round that they have not received yet.
+
+        If a callback fails, raise PluginError with its file and line.
+        """
         if self.deferred_error is not None:
             raise self.deferred_error
         while self.pending_metrics:

@@ -56,7 +56,9 @@ class EarlyStopping:
         return replace(self, latest_value=value, values_since_best=self.values_since_best + 1)
 
     def stops_without_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
-        """Return whether the run stops for lack of progress, rather than for reaching a target or a budget.
+        """Return whether early stopping ends the run because its metric is not improving enough.
+
+        The other reasons to stop are a reached target value and a used-up budget.
 
         >>> stopping = EarlyStopping(latest_value=0.3, values_since_best=5)
         >>> stopping.stops_without_progress(EarlyStoppingConfig(metric="test_accuracy", patience=5), round=20)

@@ -164,7 +164,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.evaluate(0)
             self.report_evaluations(wait=True)
             self.callbacks.dispatch()
-        self.status = self._determine_status(rounds)  # A resumed run may already meet a stop condition.
+        self.status = self._determine_run_status(rounds)  # A resumed run may already meet a stop condition.
         while self.status == "completed" and self.progress.round < end:
             round = self.progress.round + 1
             self.round_timings = {}
@@ -191,7 +191,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
                 self.save_checkpoint_if_due(round)
             if self.callbacks.functions:
                 self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
-            self.status = self._determine_status(rounds)
+            self.status = self._determine_run_status(rounds)
         self.report_evaluations(wait=True)  # The background thread may still be evaluating.
         self.callbacks.dispatch()
 
@@ -205,7 +205,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self._progress, self.early_stopping = state.progress, state.early_stopping
         self.restore_strategy(state.progress)
 
-    def _determine_status(self, rounds: int) -> str:
+    def _determine_run_status(self, rounds: int) -> str:
         """Return whether the run has "diverged", "stopped" early, or neither ("completed"), and store the reason."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
@@ -226,10 +226,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @abstractmethod
     def restore_strategy(self, progress: ProgressT) -> None:
-        """Give the strategy its part of a saved training state, so that it continues from there."""
+        """Restore the strategy's own state, such as the global model, from the saved state of the training loop."""
 
     def run_probe(self, round: int) -> dict[str, float]:
-        """Measure the bias and variance of the next model update, and return them as metrics (by default none)."""
+        """Return metrics of the bias and variance of the next model update. This base implementation returns none."""
         return {}
 
     @abstractmethod
@@ -243,7 +243,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def record_round(
         self, round: int, completed: CompletedRound[OutcomeT], probe_metrics: Mapping[str, float], *, last: bool
     ) -> None:
-        """Report the round's metrics, and evaluate if that is due. After this the round counts as done."""
+        """Log a finished round's metrics, and evaluate the model if an evaluation is due.
+
+        After this call, the round counts as completed.
+        """
         start, outcome = perf_counter(), completed.outcome
         values = {**self.advance_state(round, completed), **probe_metrics}
         if self.custom_metric_definitions:
@@ -285,18 +288,24 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     @property
     def _can_evaluation_stop_run(self) -> bool:
-        """Whether a callback or a stop condition reads the evaluation, so that the next round must wait for it."""
+        """Whether an evaluation's result can stop the run, through a user callback or through early stopping.
+
+        If so, the next round must wait for the evaluation to finish.
+        """
         stop = self.experiment.scenario.stop
         return bool(self.callbacks) or (stop is not None and stop.metric is not None)
 
     def _is_evaluation_due(self, round: int) -> bool:
-        """Return whether a round is scheduled for evaluation, regardless of where the run ends."""
+        """Return whether the scenario schedules a model evaluation after this round.
+
+        The extra evaluation after a run's last round does not count.
+        """
         scenario = self.experiment.scenario
         thresholds = () if scenario.stop is None else scenario.stop.worse_than or ()
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
     def attach_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
-        """Return the argument for user-defined metric functions, with the current models added to it."""
+        """Add the current models to `round`, the object that user-defined metric functions receive, and return it."""
         return round
 
     def compute_custom_metrics(self, round: Round) -> dict[str, float]:
@@ -322,7 +331,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """Evaluate the model after a round, either immediately or in the background while the next round trains."""
 
     def report_evaluations(self, *, wait: bool) -> None:
-        """Report the background evaluations that have finished, in round order. With `wait`, wait for all of them."""
+        """Log the metrics of the model evaluations that have finished in a background thread, in round order.
+
+        With `wait`, also wait for the evaluations that are still running.
+        """
         return
 
     def report_evaluation(
@@ -366,19 +378,25 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             raise build_client_error(round, failures)
 
     def add_timings(self, seconds: Mapping[str, float]) -> None:
-        """Store timings for the summary. Only the latest rounds are kept, so that memory use is bounded."""
+        """Record how long the phases of a round took, for the median timings in the run's summary.
+
+        Only the latest rounds are kept, so that memory use is bounded.
+        """
         for name, value in seconds.items():
             self.timing_history.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
     def call_timed(self, phase: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function, and add the time it takes to a phase of the current round."""
+        """Call a function, and add its duration to the timing metric `phase` of the current round, such as `send_s`."""
         start = perf_counter()
         result = function(*args, **kwargs)
         self.round_timings[phase] = self.round_timings.get(phase, 0.0) + perf_counter() - start
         return result
 
     def compute_round_timings(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
-        """Return a round's timing metrics: each phase, the slowest worker's training, transfer, and idle time."""
+        """Return the timing metrics of a round, in seconds.
+
+        They cover each phase of the round, the slowest worker's training, data transfer, and the workers' idle time.
+        """
         timings, hosts = dict(self.round_timings), list(host_seconds.values())
         slowest = max(hosts, default=0.0)
         timings["train_s"] = slowest
@@ -395,7 +413,7 @@ AnyRoundLoop = RoundLoop[Any, Any]
 
 
 def build_failure_notice(run: str, round: int, failure: Failure) -> Notice:
-    """Return the event that reports a failed client."""
+    """Return the log event that reports that a client failed in a round, with one line of its error message."""
     line = _extract_error_line(failure.text) or failure.kind
     return Notice(run=run, round=round, kind=failure.kind, text=line, client=failure.client)
 

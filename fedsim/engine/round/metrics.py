@@ -112,7 +112,7 @@ def average_custom_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
 
 
 def count_reply_bytes(replies: Iterable[Reply]) -> int:
-    """Return the total size of the arrays in the nodes' replies, in bytes."""
+    """Return the bytes of the arrays, such as summed client updates, that the nodes sent to the server."""
     return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
 
 
@@ -147,13 +147,19 @@ class InverseProbabilityTotals:
     cutoffs: Ids
 
     def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> InverseProbabilityTotals:
-        """Return the statistics updated with one round's estimated client weights, and which of them were capped."""
+        """Return the running sums of the clients' estimated aggregation weights 1/p_i, with one more round added.
+
+        `weight` holds each client's estimate in that round, and `cutoff` whether the estimate hit its upper limit.
+        """
         return InverseProbabilityTotals(
             self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff
         )
 
     def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
-        """Return per-client metrics of the estimated weights: mean, variance, times capped and, if known, the bias."""
+        """Summarize, for each client, a strategy's estimates of its aggregation weight 1/p_i over the rounds.
+
+        The metrics are the mean, the variance, how often the estimate was capped and, if p_i is known, the bias.
+        """
         count = max(1, self.rounds)
         mean = self.total / count
         vectors: Arrays = {
@@ -190,7 +196,10 @@ class RunTotals:
 
     @staticmethod
     def create_initial(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
-        """Return a run's statistics before round 1. `diagnostics` shows if the strategy estimates client weights."""
+        """Return a run's cumulative statistics, such as traffic and client weights, as they are before round 1.
+
+        `diagnostics` holds the aggregation rule's metrics, which show whether the rule estimates client weights.
+        """
         zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
         return RunTotals(
             counts,
@@ -199,7 +208,10 @@ class RunTotals:
         )
 
     def add_round(self, outcome: RoundResult, attendance: RoundAttendance, traffic: Mapping[str, float]) -> RunTotals:
-        """Return the run's statistics with a round added. `traffic` holds the round's bytes in each direction."""
+        """Return a run's cumulative statistics, such as traffic and client weights, with one more round added.
+
+        `traffic` holds the bytes that the clients downloaded and uploaded in that round.
+        """
         cohort = outcome.cohort
         effective_weights = (
             self.effective_weights.copy()
@@ -256,7 +268,7 @@ class RunTotals:
         return float(0.5 * np.abs(self.effective_weights / total_weight - target).sum())
 
     def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
-        """Return the metrics that are arrays, such as each client's effective weight and the histogram of staleness."""
+        """Return a run's array-valued metrics, such as each client's effective weight and a staleness histogram."""
         total_weight = self.effective_weights.sum()
         vectors: Arrays = {
             "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights

@@ -86,7 +86,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             round,
             server.rule,
             compared_rule_states,
-            self._compute_rescaling(round),
+            self._compute_stored_update_scales(round),
             server.correction,
         )
         self.latest_results["probe"] = {
@@ -111,7 +111,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             drifts[metric] = max(drift, drifts.get(metric, 0.0))
         return drifts
 
-    def _compute_rescaling(self, round: int) -> Vector | None:
+    def _compute_stored_update_scales(self, round: int) -> Vector | None:
         """Return the per-client factors that rescale stored updates to a round's learning rate, or None if unused."""
         strategy = self.strategy
         return (
@@ -123,7 +123,10 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return self.strategy.choose_participants(round, self.grid)
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[RoundResult]:
-        """Aggregate the replies and update the global model. With `on_client_error: fail`, a failed client raises."""
+        """Aggregate the clients' updates of a round into the global model.
+
+        If a client failed and the scenario has `on_client_error: fail`, raise an error.
+        """
         outcome = self.call_timed("step_s", self.strategy.step, round, replies.replies)
         self.check_failures(round, outcome.failures)
         return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
@@ -160,12 +163,12 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
 
     def attach_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
-        """Return the argument for user-defined metric functions, with the new global model and its update added."""
+        """Add the new global model and its update to the object that user-defined metric functions receive."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
 
     def build_client_vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
-        """Return the metrics that have one value per client, from the run's statistics and the aggregation rule."""
+        """Return the per-client metrics of a round, such as each client's share of all model updates so far."""
         totals = self.progress.totals
         if totals.staleness is not None:
             self.latest_results["staleness"] = summarize_staleness(totals.staleness)
@@ -260,7 +263,10 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         self.report_evaluations(wait=True)
 
     def report_evaluations(self, *, wait: bool) -> None:
-        """Report the background evaluations that have finished, in round order. With `wait`, wait for all of them."""
+        """Log the metrics of the model evaluations that have finished in a background thread, in round order.
+
+        With `wait`, also wait for the evaluations that are still running.
+        """
         while self._evaluations and (wait or self._evaluations[0][1].done()):
             round, future = self._evaluations[0]
             evaluation = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.

@@ -29,7 +29,9 @@ Suspendable = Generator[PendingRound, "CollectedReplies", T]
 
 
 def run_to_end(run: Suspendable[T]) -> T:
-    """Run a simulation generator to its end, collecting the clients' replies for each round, and return its result.
+    """Drive one training run to its end, and return the run's result.
+
+    The run is a generator that pauses in each round. This function collects the clients' replies and sends them in.
 
     An error while collecting replies is raised inside the generator, so that the run can save its state.
     """

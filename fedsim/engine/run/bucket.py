@@ -47,7 +47,7 @@ def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[H
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
         if (
             input_file.sha256 not in stored
-            and _hash_if_readable(resolve_local_path(input_file.path)) == input_file.sha256
+            and _hash_file_if_readable(resolve_local_path(input_file.path)) == input_file.sha256
         ):
             inputs_url.upload_file(Path(resolve_local_path(input_file.path)), input_file.sha256)
             stored.add(input_file.sha256)
@@ -66,7 +66,9 @@ def resolve_run_folder(source: str, out: str | os.PathLike[str] | None = None) -
     if is_url(source):
         return download_run(source, out)
     if out is not None:
-        raise ScenarioError(f"--out {out}: applies only to a URL; the run in {source} continues in that folder")
+        raise ScenarioError(
+            f"--out {out}: applies only when resuming from a URL; leave it out to resume the local run in {source}"
+        )
     return Path(source.removeprefix("file://"))
 
 
@@ -85,8 +87,8 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     NoCheckpointError : the URL holds no checkpoint from which a run folder can be rebuilt.
     DiskError : the store cannot be reached, or the folder cannot be written.
     """
-    run = _find_run(CheckpointURL(url.rstrip("/")).check_protocol())
-    checkpoint, files = _read_newest_archive(run)
+    run = _find_remote_run_url(CheckpointURL(url.rstrip("/")).check_protocol())
+    checkpoint, files = _read_newest_run_archive(run)
     folder = check_path(resolve_path(out or Path("runs", run.name)), "--out").absolute()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         with suppress(*METADATA_ERRORS):
@@ -104,12 +106,12 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     with atomic_folder(folder) as staging:
         for name, content in (files | {METADATA_FILE: json.dumps(metadata, indent=1).encode()}).items():
             (staging / name).write_bytes(content)
-        if any(_hash_if_readable(path) != digest for path, digest in index["files"].items()):
+        if any(_hash_file_if_readable(path) != digest for path, digest in index["files"].items()):
             _download_inputs(run.parent / INPUTS_FOLDER, index["files"], staging / INPUTS_FOLDER)
-            _map_path_under_root(staging / INPUTS_FOLDER, metadata["scenario"]["folder"]).mkdir(
+            _relocate_path_into_folder(staging / INPUTS_FOLDER, metadata["scenario"]["folder"]).mkdir(
                 parents=True, exist_ok=True
             )
-            overrides += _build_input_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
+            overrides += _build_input_path_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
     try:
         if overrides:
             with accepting_stored_input():
@@ -120,7 +122,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     return folder
 
 
-def _find_run(location: CheckpointURL) -> CheckpointURL:
+def _find_remote_run_url(location: CheckpointURL) -> CheckpointURL:
     names = location.list_names()
     if any(name.startswith("round-") for name in names):
         return location
@@ -138,7 +140,7 @@ def _find_run(location: CheckpointURL) -> CheckpointURL:
     return runs[0]
 
 
-def _read_newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
+def _read_newest_run_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
     """Return the newest remote checkpoint that has an intact run.zip, and the files in that archive by name."""
     for checkpoint in reversed(list_checkpoints(run)):
         assert isinstance(checkpoint, CheckpointURL)
@@ -160,25 +162,25 @@ def _read_newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, b
 def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
     """Download a run's input files into the folder `root`. For example, /data/a.csv is saved as root/data/a.csv."""
     for path, digest in files.items():
-        copy = _map_path_under_root(root, path)
+        copy = _relocate_path_into_folder(root, path)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        if _hash_if_readable(path) == digest:
+        if _hash_file_if_readable(path) == digest:
             shutil.copyfile(path, copy)
         elif inputs_url.has_file(digest):
             inputs_url.download_file(digest, copy)
-        if _hash_if_readable(copy) != digest:
+        if _hash_file_if_readable(copy) != digest:
             raise NoCheckpointError(
                 f"{inputs_url / digest}: this copy of an input file is missing or damaged; "
                 f"restore the original file at {path}"
             )
 
 
-def _build_input_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
+def _build_input_path_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
     """Yield the scenario overrides that make a downloaded run read its input files from the folder `root`.
 
     Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.
     """
-    yield "folder", str(_map_path_under_root(root, metadata["scenario"]["folder"]))
+    yield "folder", str(_relocate_path_into_folder(root, metadata["scenario"]["folder"]))
     folder_inputs = {
         tuple(input_file["key"]): input_file["path"]
         for input_file in metadata["inputs"]
@@ -190,14 +192,14 @@ def _build_input_overrides(metadata: Mapping[str, Any], home: str, root: Path) -
             section, name = find_parent_container(metadata["scenario"], key)
             path = section[name]
             if isinstance(path, str) and path.startswith(("/", "~/")):
-                yield ".".join(key), str(_map_path_under_root(root, home + path[1:] if path[0] == "~" else path))
+                yield ".".join(key), str(_relocate_path_into_folder(root, home + path[1:] if path[0] == "~" else path))
 
 
-def _map_path_under_root(root: Path, path: str) -> Path:
+def _relocate_path_into_folder(root: Path, path: str) -> Path:
     return root / os.path.abspath(path).lstrip("/")
 
 
-def _hash_if_readable(path: str | Path) -> str | None:
+def _hash_file_if_readable(path: str | Path) -> str | None:
     try:
         return hash_file(path)
     except OSError:

@@ -70,7 +70,10 @@ def format_bytes(count: float) -> str:
 
 
 def estimate_client_state(experiment: Experiment, folder: Path) -> ClientStateEstimate | None:
-    """Estimate the space for the state of the clients that will take part in a run. Return None if they keep none."""
+    """Estimate the memory or disk space for the state that a run's clients keep between rounds.
+
+    Only the clients that will take part are counted. Return None if clients keep no state.
+    """
     scenario, count = experiment.scenario, experiment.population.num_clients
     ever_seen = np.ones(count)
     if isinstance(scenario.strategy, PeerRule):
@@ -132,8 +135,8 @@ def check_local_capacity(experiment: Experiment, folder: Path) -> ClientStateEst
         and estimate.total_bytes > MAX_USED_FRACTION * estimate.free_bytes
     ):
         raise CapacityError(
-            f"{estimate}: the clients' state does not fit; "
-            f"use {_suggest_remedies(experiment, estimate)} or fewer clients"
+            f"{estimate}: the clients' state does not fit in the free memory or disk space; "
+            f"use {_suggest_memory_savings(experiment, estimate)} or fewer clients"
         )
     return estimate
 
@@ -151,11 +154,13 @@ def check_cluster_capacity(
         clients = math.ceil(sum(estimate.clients_per_node[node] for node in machine.nodes))
         share = replace(estimate, num_clients=clients, tier=f"machine {machine.address}", free_bytes=machine.free_ram)
         if share.total_bytes > MAX_USED_FRACTION * machine.free_ram:
-            remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, estimate)}"
-            raise CapacityError(f"{share}: the clients' state does not fit; use {remedies} or fewer clients")
+            remedies = f"more `engine.hosts` on more machines, {_suggest_memory_savings(experiment, estimate)}"
+            raise CapacityError(
+                f"{share}: the clients' state does not fit in this machine's free RAM; use {remedies} or fewer clients"
+            )
 
 
-def _suggest_remedies(experiment: Experiment, estimate: ClientStateEstimate) -> str:
+def _suggest_memory_savings(experiment: Experiment, estimate: ClientStateEstimate) -> str:
     if not experiment.stored_vector_names:
         on_disk = "`memory: {tier: disk}`, " if experiment.personal_state_size and estimate.tier != "disk" else ""
         return f"{on_disk}a smaller model"

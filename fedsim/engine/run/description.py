@@ -39,7 +39,10 @@ def format_scenario_header(experiment: Experiment, hash: str) -> str:
 
 
 def build_start_event(experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str) -> RunStarted:
-    """Build the event that announces the start of a run to the database and other listeners. `text` is its YAML."""
+    """Build the event that announces the start of a run to the metrics database and other listeners.
+
+    `text` is the run's scenario as YAML.
+    """
     scenario = experiment.scenario
     return RunStarted(
         run=run,

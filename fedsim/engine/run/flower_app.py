@@ -74,15 +74,15 @@ class _AppRecorder:
     seconds: list[float] = field(default_factory=list)
 
     def record_round(self, observed: ObservedRound) -> None:
-        """Record a finished round. Rounds that the app skipped are recorded as empty."""
+        """Save the metrics of a Flower app's finished round. Rounds that the app skipped are saved as empty rounds."""
         if observed.round == 0:
             self._record_evaluation(observed)
         while self.rounds < observed.round - 1:
-            self._write_row(ObservedRound(self.rounds + 1, np.zeros(0, np.int64)))
+            self._write_metrics_row(ObservedRound(self.rounds + 1, np.zeros(0, np.int64)))
         if observed.round > self.rounds:
-            self._write_row(observed)
+            self._write_metrics_row(observed)
 
-    def _write_row(self, observed: ObservedRound) -> None:
+    def _write_metrics_row(self, observed: ObservedRound) -> None:
         self.rounds = observed.round
         self.schedule.update(observed.available)
         clients = np.array(sorted(observed.replied), np.int64)

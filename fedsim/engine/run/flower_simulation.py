@@ -35,7 +35,7 @@ class FlowerSimulation:
     def check_alive(self) -> None:
         """Raise ClusterLostError if the Flower simulation has ended unexpectedly."""
         if not self.thread.is_alive():
-            raise ClusterLostError(f"Flower's simulation ended: {_describe_failure(self.errors)}")
+            raise ClusterLostError(f"Flower's simulation ended: {_describe_simulation_error(self.errors)}")
 
 
 @contextmanager
@@ -119,10 +119,10 @@ def _wait_for_grid(grid_queue: Queue[Grid], thread: threading.Thread, errors: li
         except Empty:
             if not thread.is_alive():
                 break
-    raise ClusterLostError(f"Flower's simulation did not start: {_describe_failure(errors)}")
+    raise ClusterLostError(f"Flower's simulation did not start: {_describe_simulation_error(errors)}")
 
 
-def _describe_failure(errors: list[BaseException]) -> str:
+def _describe_simulation_error(errors: list[BaseException]) -> str:
     return f"{type(errors[0]).__name__}: {errors[0]}" if errors else "Flower reported no error"
 
 

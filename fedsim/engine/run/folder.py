@@ -131,7 +131,7 @@ class RunFolder:
         return self.path / name
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Write the final model to params.npz. Each array keeps its name and shape, including scalars."""
+        """Write the final model's tensors to params.npz in the run folder, keeping their names and shapes."""
         ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
         atomic_write(self.get_path(PARAMS_FILE), lambda file: save_arrays(file, ordered))
 
@@ -151,7 +151,10 @@ def _acquire_lock(path: Path) -> int:
 
 
 def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
-    """Wait until no process holds these lock files, for at most `patience_s` seconds in total."""
+    """Wait until other processes have finished writing to some run folders, for at most `patience_s` seconds.
+
+    `locks` are the lock files of these folders.
+    """
     deadline = time.monotonic() + patience_s
     for path in locks:
         while _is_locked(path) and time.monotonic() < deadline:
@@ -267,13 +270,16 @@ class PreviousRun:
 
 
 def build_input_entry(file: HashedInput) -> dict[str, Any]:
-    """Return the key, path and hash of one of a run's input files, as they are listed in summary.json."""
+    """Return the summary.json entry for a run's input file: the scenario key that names it, its path and its hash."""
     role = {"what": file.role} if file.role else {}
     return {"key": ".".join(file.key), **role, "path": file.path, "sha256": file.sha256}
 
 
 def _migrate_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
-    """Migrate the run's metadata from format 1 to 2. Release 0.1 recorded neither input files nor the hash."""
+    """Upgrade the content of a run's metadata file (.run.json) from format 1 to format 2.
+
+    Format 1 is that of release 0.1, which recorded neither the input files nor the scenario's hash.
+    """
     return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
 
 
@@ -366,7 +372,7 @@ class RunMetadata:
         return cls(
             str(metadata["run"]),
             metadata["scenario"],
-            None if inputs is None else tuple(_parse_input_record(record) for record in inputs),
+            None if inputs is None else tuple(_parse_input_file_entry(record) for record in inputs),
             metadata.get("scenario_hash"),
             int(metadata["first_format"]),
             None if run_folder is None else str(run_folder),
@@ -410,7 +416,7 @@ class RunMetadata:
         return {**moved, "folder": scenario.folder}
 
 
-def _parse_input_record(entry: Mapping[str, Any]) -> HashedInput:
+def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInput:
     signature = entry["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
     key = tuple(str(name) for name in entry["key"])
@@ -419,7 +425,9 @@ def _parse_input_record(entry: Mapping[str, Any]) -> HashedInput:
 
 
 def read_previous_run(folder: Path) -> PreviousRun:
-    """Read a run folder, which may have been moved. Rounds may have been added to its scenario.yaml.
+    """Read an earlier run's scenario and metadata from its folder, in order to resume or verify the run.
+
+    The folder may have been moved, and the user may have increased `rounds` in its scenario.yaml.
 
     Raises
     ------
@@ -435,11 +443,11 @@ def read_previous_run(folder: Path) -> PreviousRun:
             f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
         ) from error
     try:
-        now, inputs = _load_with_inputs(path, metadata)
+        now, inputs = _load_scenario_and_hash_inputs(path, metadata)
     except ScenarioError:
         moved = _load_moved_run(folder, metadata)
         if moved is None:
-            _check_inputs(folder, metadata)
+            _check_input_files_unchanged(folder, metadata)
             raise
         now, inputs, metadata = moved
     metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
@@ -473,7 +481,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     )
 
 
-def _load_with_inputs(
+def _load_scenario_and_hash_inputs(
     path: Path, metadata: RunMetadata, overrides: Overrides = ()
 ) -> tuple[Scenario, tuple[HashedInput, ...]]:
     with accepting_stored_input():
@@ -486,7 +494,7 @@ def _load_moved_run(
 ) -> tuple[Scenario, tuple[HashedInput, ...], RunMetadata] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(metadata.scenario["folder"])
-    for candidate in _guess_moved_folders(before, metadata.folder, Path(os.path.abspath(folder))):
+    for candidate in _guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
         for key in {file.key for file in metadata.inputs or ()}:
             with suppress(KeyError, IndexError, TypeError, ValueError):  # Damaged metadata is reported later.
@@ -495,13 +503,16 @@ def _load_moved_run(
                     moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
                     overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
         with suppress(ScenarioError):
-            scenario, inputs = _load_with_inputs(folder / SCENARIO_FILE, metadata, overrides)
+            scenario, inputs = _load_scenario_and_hash_inputs(folder / SCENARIO_FILE, metadata, overrides)
             return scenario, inputs, replace(metadata, scenario={**metadata.scenario, "folder": scenario.folder})
     return None
 
 
-def _guess_moved_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
-    """Yield the places where a scenario's folder may be now, assuming that it was moved along with the run folder."""
+def _guess_moved_scenario_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+    """Yield likely new locations of the folder with a run's scenario file and data, after the run folder was moved.
+
+    The guesses assume that both folders were moved together.
+    """
     if run_before is not None:
         yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
         return
@@ -522,8 +533,11 @@ def reject_changed_overrides(folder: Path, scenario: Scenario, overrides: Overri
         )
 
 
-def _check_inputs(folder: Path, metadata: RunMetadata) -> None:
-    """Raise InputsChangedError if an input file has changed, which may be why the scenario no longer loads."""
+def _check_input_files_unchanged(folder: Path, metadata: RunMetadata) -> None:
+    """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began.
+
+    This is called when the scenario of a resumed run fails to load, to report the likely cause.
+    """
     try:
         inputs = rehash_inputs(metadata.inputs or ())
     except ScenarioError:  # The file is missing, and the original error says so.

@@ -28,7 +28,9 @@ def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:
 def check_frozen_weights(
     folder: Path, before: FrozenWeightsHash | None, experiment: Experiment, remedy: str
 ) -> list[str]:
-    """Check that a model's frozen weights still have the hash `before` that a run recorded, and return any warnings.
+    """Check that a model's frozen (untrained) weights have not changed since a run began, and return any warnings.
+
+    `before` is the hash of these weights that the run recorded.
 
     Weights that a module computes may round differently with other software or on another processor. In that case a
     different hash proves nothing, and only causes a warning.

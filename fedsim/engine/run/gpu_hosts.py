@@ -19,7 +19,7 @@ SUGGEST_GPU_ABOVE_S = 120.0
 
 
 def require_device(engine: Engine) -> None:
-    """Raise CapacityError if an engine needs a GPU on this machine and CUDA is not usable here."""
+    """Raise CapacityError if the scenario asks to train on this machine's GPU, but CUDA is not usable."""
     on_cluster = isinstance(engine, AutoEngine | RayEngine) and engine.address not in (None, "local")
     if get_requested_device(engine) == "cuda" and not on_cluster:
         gpu.require_cuda()
@@ -49,7 +49,7 @@ def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int
     machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0)
-    _check_hosts_fit(placement, [machine])
+    _check_hosts_fit_on_gpus(placement, [machine])
     return placement
 
 
@@ -65,7 +65,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
     from fedsim.backends.ray.cluster import count_hosts
 
     local = engine.address == "local"
-    if not any(machine.get("GPU") for machine in _list_live_machines()):
+    if not any(machine.get("GPU") for machine in _list_live_ray_machines()):
         if engine.device == "auto" and not local:
             return None
         if local:
@@ -81,7 +81,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
             capacity_timeout_s=engine.capacity_timeout_s,
             notice=notice,
         )
-    machines = _list_live_machines()
+    machines = _list_live_ray_machines()
     placement = place_hosts(
         machines,
         nodes,
@@ -92,7 +92,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
         spread=local or hosts is None,  # A given number of hosts may leave GPUs to other users on purpose.
     )
     if local:
-        _check_hosts_fit(placement, machines)
+        _check_hosts_fit_on_gpus(placement, machines)
     return placement
 
 
@@ -108,7 +108,7 @@ def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: NoticeCallback
         notice(f"{text}; set `engine.nodes: {nodes + extra_hosts}` to use every GPU", kind="device")
 
 
-def _check_hosts_fit(placement: GpuPlacement, machines: list[MachineResources]) -> None:
+def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: list[MachineResources]) -> None:
     if count_fitting_hosts(machines, placement.reserved_gpus) < placement.hosts:
         gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
@@ -118,7 +118,7 @@ def _check_hosts_fit(placement: GpuPlacement, machines: list[MachineResources]) 
         )
 
 
-def _list_live_machines() -> list[MachineResources]:
+def _list_live_ray_machines() -> list[MachineResources]:
     import ray
 
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes

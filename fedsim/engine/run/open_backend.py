@@ -72,7 +72,7 @@ def open_grid(
     if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
         log.info("engine: %s", reason)
-    with _open_engine(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
+    with _open_engine_backend(experiment, engine, folder, ray, notice or ignore_notice, flower, fork_server) as grid:
         if state_estimate is not None and state_estimate.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
@@ -82,7 +82,7 @@ def open_grid(
         yield grid
 
 
-def _open_engine(
+def _open_engine_backend(
     experiment: Experiment,
     engine: SerialEngine | MultiprocessEngine | RayEngine | FlowerEngine,
     folder: Path,
@@ -96,18 +96,18 @@ def _open_engine(
         memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
     if isinstance(engine, SerialEngine):
-        return _open_serial(experiment, memory_folder)
+        return _open_serial_backend(experiment, memory_folder)
     if isinstance(engine, MultiprocessEngine):
-        return _open_processes(experiment, engine, memory_folder, fork_server, notice)
+        return _open_multiprocess_backend(experiment, engine, memory_folder, fork_server, notice)
     if isinstance(engine, RayEngine):
-        return _open_ray(experiment, engine, memory_folder, folder, ray, notice)
+        return _open_ray_backend(experiment, engine, memory_folder, folder, ray, notice)
     from fedsim.engine.run.flower_simulation import open_flower_grid
 
     return open_flower_grid(experiment, folder, flower, notice)
 
 
 @contextmanager
-def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator[NodeGrid]:
+def _open_serial_backend(experiment: Experiment, memory_folder: Path | None) -> Iterator[NodeGrid]:
     from fedsim.backends.serial import SerialGrid
 
     plan = experiment.build_host_plan(memory_folder=memory_folder)
@@ -118,7 +118,7 @@ def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator
 
 
 @contextmanager
-def _open_processes(
+def _open_multiprocess_backend(
     experiment: Experiment,
     engine: MultiprocessEngine,
     memory_folder: Path | None,
@@ -156,7 +156,7 @@ def _open_processes(
 
 
 @contextmanager
-def _open_ray(
+def _open_ray_backend(
     experiment: Experiment,
     engine: RayEngine,
     memory_folder: Path | None,
@@ -242,9 +242,10 @@ def create_training_loop(
 
 
 def wrap_grid_for_round_blocks(experiment: Experiment, strategy: ServerStrategy, grid: NodeGrid) -> NodeGrid:
-    """Speed up runs in which only one client trains per round, by letting one worker run many rounds per message.
+    """Wrap the back end `grid` so that one worker runs many consecutive rounds without waiting for the server.
 
-    The back end `grid` is returned unchanged for other runs, and if the clients keep state or the strategy is a plugin.
+    This speeds up runs in which only one client trains per round. `grid` is returned unchanged for other runs, and if
+    the clients keep state or the strategy is a plugin.
     """
     from fedsim.backends.hosted_grid import HostedGrid
 

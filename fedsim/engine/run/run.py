@@ -225,14 +225,14 @@ def open_new_run(
     experiment = build_experiment(scenario, data, inputs)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    with _holding_run_folder(
+    with _holding_run_folder_lock(
         create_run_folder(out, default, overwrite=overwrite), options.get("destination")
     ) as folder:
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
 
 @contextmanager
-def _holding_run_folder(folder: RunFolder, destination: Path | None) -> Iterator[RunFolder]:
+def _holding_run_folder_lock(folder: RunFolder, destination: Path | None) -> Iterator[RunFolder]:
     """Yield a locked run folder and unlock it afterward. If a plugin fails meanwhile, save its traceback there."""
     try:
         yield folder
@@ -302,7 +302,7 @@ def open_existing_run(
     """
     # Check this first, because locking creates the file.
     was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.
-    with _holding_run_folder(reopen_run_folder(path), options.get("destination")) as folder:
+    with _holding_run_folder_lock(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
         reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)
@@ -312,7 +312,7 @@ def open_existing_run(
         if finished or summary.get("status") in ("stopped", "diverged"):
             store = locate_summary_store(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("destination") is None:
-                resend_rounds_to_database(store, *_rebuild_events(previous, folder.path, store, summary))
+                resend_rounds_to_database(store, *_rebuild_run_events(previous, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), store, summary)
             return
@@ -379,10 +379,10 @@ def open_existing_run(
         yield session
 
 
-def _rebuild_events(
+def _rebuild_run_events(
     previous: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
 ) -> tuple[RunStarted, list[RoundDone], RunEnded]:
-    """Rebuild the events of a finished run from its folder: its start, its rounds and its end."""
+    """Rebuild the log events of a finished run (start, each round, end) from the files in its run folder."""
     scenario = previous.scenario
     started = RunStarted(
         run=previous.run_id,

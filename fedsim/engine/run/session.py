@@ -184,7 +184,10 @@ class RunSession:
         return run_to_end(self.run_suspendable())
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
-        """Train like `run`, but yield in each round while waiting for the replies, so that runs can be batched."""
+        """Train a run as a generator that pauses in each round until it is sent the clients' replies.
+
+        This lets the caller train the clients of several runs in one batch.
+        """
         self.previous_result = PreviousResult.back_up(
             self.folder.path
         )  # This must happen before any file is overwritten.
@@ -215,11 +218,13 @@ class RunSession:
         )
         self.recorder.emit(self.start_event)
         for item in list_unhashable_objects(self.scenario):
-            self._emit_notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
+            self._emit_notice_event(
+                f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed"
+            )
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
-                self._emit_notice(line, kind="data")
+                self._emit_notice_event(line, kind="data")
         with self.signals.install_handlers(), ExitStack() as shutdown:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
@@ -242,17 +247,21 @@ class RunSession:
         return summary
 
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
-        """Start the workers, run the rounds, and return the run's status.
+        """Start the workers, run the training rounds, and return the run's status, such as "completed".
+
+        After the last round, Ctrl-C and SIGTERM are postponed until the context `shutdown` exits.
 
         After the last round, signals are deferred until `shutdown` exits.
         """
         with ExitStack() as stack:
             grid = stack.enter_context(
-                open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.fork_server)
+                open_grid(
+                    self.experiment, self.folder.path, self.ray, self._emit_notice_event, self.flower, self.fork_server
+                )
             )
             requested, self.device = self.device, grid.get_device_name()
             if requested != "cpu":
-                self._compare_with_checkpoint(["device"])
+                self._check_versions_against_checkpoint(["device"])
             reported = list_reported_metrics(*self.experiment.list_metric_conditions())
             self.csv = csv = RoundsCsv(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
             stack.callback(csv.close)
@@ -309,18 +318,21 @@ class RunSession:
                 rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
                 self.empty_run_warning = explain_empty_run(rows, self.scenario, count)
                 if self.empty_run_warning is not None:
-                    self._emit_notice(self.empty_run_warning, kind="empty", round=loop.last_round)
+                    self._emit_notice_event(self.empty_run_warning, kind="empty", round=loop.last_round)
             if loop.stop_reason is not None:
-                self._emit_notice(loop.stop_reason, kind=loop.status, round=loop.last_round)
+                self._emit_notice_event(loop.stop_reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
     def _needs_final_checkpoint(self, last: int) -> bool:
-        """Return whether a finished run needs one more checkpoint, so that rounds can be added to it."""
+        """Return whether a finished run must save a last checkpoint, so that it can be resumed for more rounds."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         return bool(every and last % every and last % self.scenario.evaluate.every == 0)
 
     def _train_with_rollback(self, loop: AnyRoundLoop) -> Suspendable[None]:
-        """Train and fetch the final models. If a worker fails with its clients' state, roll back to a checkpoint."""
+        """Run the training rounds and fetch the final models, recovering from worker failures.
+
+        If a worker fails and its clients' state is lost, training restarts from the latest checkpoint.
+        """
         last_failure_round = -1  # The latest round in which a host was lost.
         while True:
             try:
@@ -344,7 +356,7 @@ class RunSession:
                         self.checkpoint_location, self.run_id, self.scenario_hash, self.warn
                     )
                 checkpoint_round = self.restored_checkpoint.round if self.restored_checkpoint else 0
-                self._emit_notice(
+                self._emit_notice_event(
                     f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
                 )
 
@@ -410,17 +422,19 @@ class RunSession:
         )
 
     def _check_folder(self, round: int) -> None:
-        """Check before each round that this process still holds the folder's lock and that rounds.csv exists."""
+        """Check before each round that the run folder is still locked by this process and still has rounds.csv."""
         assert self.csv is not None
         self.folder.check_lock_held()
         if self.previous_result is not None and round == self.previous_result.completed_rounds:
             self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
         if self.csv.restore_if_missing():
-            self._emit_notice(
+            self._emit_notice_event(
                 f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round
             )
 
-    def _emit_notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
+    def _emit_notice_event(
+        self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None
+    ) -> None:
         now = round if round is not None else (self.completed_rounds + 1 if self.loop and self.loop.is_restored else 0)
         self.num_notices += 1
         self.recorder.emit(
@@ -433,18 +447,18 @@ class RunSession:
             try:
                 now = rehash_inputs([file])
             except ScenarioError:  # A missing file does not invalidate a finished run.
-                self._emit_notice(
+                self._emit_notice_event(
                     f"{file}: can no longer be read; the run used the version that it read at the start", kind="input"
                 )
                 continue
             for line in describe_input_changes([file], now):
-                self._emit_notice(
+                self._emit_notice_event(
                     f"{line}; it changed during the run, but the run used the original version", kind="input"
                 )
 
     def warn(self, text: str) -> None:
         """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
-        self._emit_notice(text, kind="checkpoint")
+        self._emit_notice_event(text, kind="checkpoint")
 
     def check_same_machine(self) -> None:
         """Warn if the software or hardware differs from that which wrote the checkpoint being resumed.
@@ -459,9 +473,9 @@ class RunSession:
             *(self.restored_checkpoint.manifest.versions if self.restored_checkpoint else ()),
             *describe_machine(scenario=self.scenario),
         }
-        self._compare_with_checkpoint(sorted(names if self.device == "cpu" else names - {"device"}))
+        self._check_versions_against_checkpoint(sorted(names if self.device == "cpu" else names - {"device"}))
 
-    def _compare_with_checkpoint(self, names: Sequence[str]) -> None:
+    def _check_versions_against_checkpoint(self, names: Sequence[str]) -> None:
         before, now = (
             self.restored_checkpoint.manifest.versions if self.restored_checkpoint else {},
             describe_machine(self.device, self.scenario),
@@ -528,9 +542,10 @@ class RunSession:
         return f"{when}; the previous result was restored ({previous}); {command} continues the run"
 
     def _finish_run(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
-        """Write the final parameters and the summary, report the run's end, and return the summary.
+        """End a run: write its final model and summary.json, report the end to the listeners, and return the summary.
 
-        If a previous result got further, it is restored instead. If the folder's lock was lost, no file is written.
+        If a resumed run got less far than its earlier attempt, the earlier results are restored instead. If this
+        process has lost the lock on the run folder, no file is written.
         """
         path, unconfirmed_rounds = self.folder.path, None
         holds_lock = self.folder.holds_lock()
@@ -563,7 +578,7 @@ class RunSession:
         return summary
 
     def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
-        """Write the parameters, resend the rounds that the database lost, and write the summary.
+        """Write a run's final model and summary.json, and resend any rounds that are missing from the metrics database.
 
         Return the summary, and the rounds whose presence in the database must be checked again.
         """
@@ -577,7 +592,7 @@ class RunSession:
             missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []
             resent = missing or []
             if resent:
-                self._emit_notice(format_lost_rounds_warning(self.store, len(resent)), kind="store")
+                self._emit_notice_event(format_lost_rounds_warning(self.store, len(resent)), kind="store")
                 for event in resent:
                     self.recorder.emit(event)
             summary = write_summary(
