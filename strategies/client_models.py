@@ -67,7 +67,10 @@ class ClientModelRule(Rule[ClientModelState]):
         return ClientModelState(population, np.zeros(population.num_clients, np.int64))
 
     def select_model_receivers(self, state: ClientModelState, round: int) -> Ids:
-        """Return the participants of the previous round. Before round 1, all clients receive the initial model."""
+        """Return the clients that replace their own model with the server's: the previous round's participants.
+
+        Before round 1, all clients receive the initial model.
+        """
         return np.flatnonzero(state.rounds == round - 1)
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:

@@ -73,7 +73,10 @@ class FedAR(Rule[UpdateAges]):
         return {"update": LinearSum(weights, weights * self.gamma ** (state.ages + 1.0), over="all memories")}
 
     def step(self, state: UpdateAges, cohort: Cohort, sums: Sums) -> tuple[UpdateAges, Vector | None]:
-        """Divide the age-weighted sum of the updates by the total weight, and increase the age of absent clients."""
+        """Compute FedAR's model update: the mean of all clients' latest updates, where older updates weigh less.
+
+        The age of each absent client's stored update then increases by one round.
+        """
         ages = state.ages + 1
         ages[cohort.clients] = 0
         # After many empty rounds all weights would underflow together, so the ages stop increasing before that.

@@ -47,7 +47,7 @@ class FedAsync(Rule[Population]):
     """The factor w(tau) for `mixing` at staleness tau. The default is (1 + tau)^-0.5."""
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population as the state, because it holds the client weights."""
+        """Return FedAsync's server state, which is just the `Population` with the clients' aggregation weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:

@@ -65,10 +65,13 @@ class FedAU(Rule[IntervalEstimatorState]):
     def step(
         self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
     ) -> tuple[IntervalEstimatorState, Vector | None]:
-        """Return the weighted sum as the model update, and update each client's mean participation interval."""
+        """Return the weighted sum of the client updates as the model update, and update FedAU's client weights.
+
+        A client's weight is the mean number of rounds between its participations.
+        """
         after = participation_intervals.update_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
-        """Report each client's aggregation weight, and which absences reached the `cutoff` in this round."""
+        """Report each client's FedAU weight, and which clients have just been absent for `cutoff` rounds."""
         return participation_intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -63,13 +63,19 @@ class FedAvg(Rule[InverseProbabilities]):
         return self.normalise == "inverse_probability" and self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
-        """Return the state, which provides the inverse participation probabilities if `normalise` needs them."""
+        """Return FedAvg's initial state, which tracks the clients' inverse participation probabilities.
+
+        They are used as weights only with `normalise: inverse_probability`.
+        """
         return create_inverse_probabilities(
             self.probabilities if self.normalise == "inverse_probability" else "known", population
         )
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the updates, divided by participation probabilities if `normalise` says so."""
+        """Request the weighted sum of the participants' updates.
+
+        With `normalise: inverse_probability`, each update is also divided by its client's participation probability.
+        """
         weights = state.population.weights[cohort.clients]
         scaled = weights * state.get_factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}
@@ -77,7 +83,10 @@ class FedAvg(Rule[InverseProbabilities]):
     def step(
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
-        """Return the weighted sum as the update, divided by the participants' total weight if `normalise` says so."""
+        """Return the next state and FedAvg's model update, the weighted sum of the participants' updates.
+
+        With `normalise: participants`, the sum is divided by the participants' total weight.
+        """
         after, divided = state.update_estimate(cohort), self.normalise == "participants"
         # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
@@ -85,5 +94,5 @@ class FedAvg(Rule[InverseProbabilities]):
         return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
 
     def build_diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
-        """Report the estimated inverse participation probabilities, if they are estimated."""
+        """Report the clients' inverse participation probabilities, if FedAvg estimates them during the run."""
         return state.build_diagnostics(cohort)

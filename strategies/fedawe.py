@@ -51,7 +51,10 @@ class FedAWE(ClientModelRule):
     """The run's model: the server's average over the participants, or the mean of all clients' models."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject a server optimizer or weight decay together with `output: mean`, and any drift correction."""
+        """Reject options that FedAWE does not support, such as a drift correction.
+
+        With `output: mean`, a server optimizer and server weight decay are rejected too.
+        """
         yield from super().find_problems()
         for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
             if getattr(self, key):
@@ -70,14 +73,18 @@ class FedAWE(ClientModelRule):
         )
 
     def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
-        """Send the offset that participants add to the global model to get the last participants' average.
+        """Send the clients the difference between the last participants' average model and the global model.
 
-        The offset is needed only with `output: mean`, where the global model is the mean of all clients' models.
+        FedAWE's clients continue from that average. It differs from the global model only with `output: mean`, where
+        the global model is the mean of all clients' models.
         """
         return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 
     def get_server_lr(self, round: int) -> float:
-        """Return 1, because `step` applies `server_lr` itself: to the clients' updates, but not to their models."""
+        """Return 1, so that the server does not apply its learning rate a second time.
+
+        FedAWE's `step` already applies `server_lr`, because it must scale the clients' updates but not their models.
+        """
         return 1.0
 
     def ask(self, state: ClientModelState, cohort: Cohort) -> dict[str, LinearSum]:

@@ -44,7 +44,7 @@ class FedBuff(Rule[Population]):
     """The weight w(tau) of an update with staleness tau. The default is (1 + tau)^-0.5."""
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population as the state, because it holds the client weights."""
+        """Return FedBuff's server state, which is just the `Population` with the clients' aggregation weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:

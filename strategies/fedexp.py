@@ -62,7 +62,7 @@ class FedExP(Rule[tuple[()]]):
         return {"update": LinearSum(ones), "squares": Dot(ones)}
 
     def step(self, state: tuple[()], cohort: Cohort, sums: Sums) -> tuple[tuple[()], Vector | None]:
-        """Average the updates, and multiply the mean by the extrapolation factor."""
+        """Average the client updates, and scale the mean by FedExP's step size, which grows when they disagree."""
         count = len(cohort)
         if count == 0:
             return state, None

@@ -56,12 +56,15 @@ class FedNova(Rule[Population]):
     name: Literal["fednova"] = "fednova"
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population as the state, because it holds the client weights and numbers of local steps."""
+        """Return FedNova's server state: the `Population`, which holds the client weights and numbers of steps."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the updates, each divided by its client's local work, up to a common factor."""
-        normalizers, _ = _compute_relative_work(state, cohort)
+        """Request the weighted sum of the client updates, each divided by FedNova's normalizer for its local steps.
+
+        All normalizers are scaled by one common factor, which cancels in `step`.
+        """
+        normalizers, _ = _compute_relative_normalizers(state, cohort)
         return {"update": LinearSum(state.weights[cohort.clients] / normalizers)}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
@@ -70,12 +73,12 @@ class FedNova(Rule[Population]):
             return state, None
         weights = state.weights[cohort.clients]
         total = weights.sum()
-        _, effective = _compute_relative_work(state, cohort)
+        _, effective = _compute_relative_normalizers(state, cohort)
         tau_eff = float((weights * effective).sum() / total)
         return state, tau_eff * sums["update"] / total
 
 
-def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
+def _compute_relative_normalizers(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
     """Return each participant's FedNova normalizer and effective number of local steps, on a common scale.
 
     Both are divided by the normalizer for the largest number of steps. This divisor cancels in the update, and makes
@@ -85,7 +88,9 @@ def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vect
         return np.ones(len(cohort)), np.ones(len(cohort))
     max_steps, work = int(population.steps.max()), population.local_training
     if work is not None and work.uses_built_in_training and work.optimizer == "sgd":
-        normalizers, effective = _compute_step_distances(work, 1 if work.has_constant_lr else cohort.round, max_steps)
+        normalizers, effective = _compute_normalizers_by_steps(
+            work, 1 if work.has_constant_lr else cohort.round, max_steps
+        )
     else:
         normalizers = effective = np.arange(max_steps + 1, dtype=np.float64)
     steps = population.steps[cohort.clients]
@@ -93,8 +98,11 @@ def _compute_relative_work(population: Population, cohort: Cohort) -> tuple[Vect
 
 
 @lru_cache(maxsize=32)
-def _compute_step_distances(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
-    """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD."""
+def _compute_normalizers_by_steps(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
+    """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD.
+
+    The normalizer is the divisor of a client's update: the distance that its steps cover under a constant gradient.
+    """
     rates = [work.get_lr(round, step) for step in range(1, max_steps + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
 

@@ -94,7 +94,15 @@ class AutoBetaState:
     exact: bool
 
     def advance(self, product: float, square: float, largest: float) -> AutoBetaState:
-        """Add one round's sums to the two moving averages, and recompute beta as their ratio, at most `largest`."""
+        """Update FedStale's estimate of the best weight beta for stale updates with the statistics of one round.
+
+        beta is the moving average of `product`, the weighted sum of <new update, stored update>, divided by that of
+        `square`, the weighted sum of
+
+        stored update
+
+        ^2. It is clipped to [0, `largest`].
+        """
         product = (1 - AVERAGING_RATE) * self.product + AVERAGING_RATE * product
         square = (1 - AVERAGING_RATE) * self.square + AVERAGING_RATE * square
         beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
@@ -149,12 +157,12 @@ class FedStale(Rule[FedStaleState]):
     """In a round without participants, move the model by beta H or skip the round."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject `beta_max` together with a fixed beta."""
+        """Reject `beta_max`, the upper limit of an estimated beta, if FedStale's beta is a fixed number."""
         if self.beta_max is not None and not isinstance(self.beta, str):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def get_option_needing_independence(self) -> str | None:
-        """Return "beta" if it is `auto`, because that estimate assumes that clients take part independently.
+        """Return the option name "beta" if FedStale estimates beta, which assumes independent client participation.
 
         Return None for any other beta, or if the scenario lists the participation probabilities.
         """
@@ -219,7 +227,10 @@ class FedStale(Rule[FedStaleState]):
         return requests
 
     def step(self, state: FedStaleState, cohort: Cohort, sums: Sums) -> tuple[FedStaleState, Vector | None]:
-        """Add beta times the mean of all stored updates to the participants' sum, and then update that mean."""
+        """Compute FedStale's update: the participants' weighted sum, plus beta times the mean of all stored updates.
+
+        The mean of the stored updates is then brought up to date.
+        """
         after = state.inverse.update_estimate(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None

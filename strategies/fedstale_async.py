@@ -94,11 +94,14 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject `relative_threshold` unless one of the staleness weights is of kind `hinge`."""
+        """Reject the option `relative_threshold` unless a staleness weight is a `hinge`, which has a threshold."""
         if self.relative_threshold and not any(
             type(weight) is Hinge for weight in (self.staleness, self.memory_staleness)
         ):
-            yield "relative_threshold", "only applies to a hinge; set `kind: hinge` in staleness or memory_staleness"
+            yield (
+                "relative_threshold",
+                "only applies to a hinge-shaped staleness weight; set `kind: hinge` in staleness or memory_staleness",
+            )
 
     def start(self, params: Parameters, population: Population) -> ArrivalHistory:
         """Return the initial state, in which no client's update has arrived yet."""
@@ -112,8 +115,8 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     def ask(self, state: ArrivalHistory, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the arriving updates, and that of the absent clients' stored updates."""
         clients, a = cohort.clients, state.population.weights
-        p = self._estimate_probabilities(self._count_arrivals(state, cohort), cohort)
-        b = self._compute_memory_weights(state, cohort, p)
+        p = self._estimate_probabilities(self._record_update_arrivals(state, cohort), cohort)
+        b = self._compute_stored_update_weights(state, cohort, p)
         stored, c = b[clients], (state.weight_sum[clients] + b[clients]) / (state.weight_count[clients] + 1)
         # For a client's later arrival in this buffer, h_i is its previous arrival, which the first sum does not cover.
         again = np.flatnonzero(clients[1:] == clients[:-1]) + 1
@@ -131,11 +134,15 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         }
 
     def step(self, state: ArrivalHistory, cohort: Cohort, sums: Sums) -> tuple[ArrivalHistory, Vector | None]:
-        """Divide both sums by the total weight of the clients seen so far, and record which updates arrived."""
+        """Compute the model update from the buffer's new updates and the absent clients' stored updates.
+
+        Their weighted sum is divided by the total weight of the clients seen so far. The next state records the
+        arrivals.
+        """
         if len(cohort) == 0:
             return state, None
-        after = self._count_arrivals(state, cohort)
-        weight_sum = state.weight_sum + self._compute_memory_weights(
+        after = self._record_update_arrivals(state, cohort)
+        weight_sum = state.weight_sum + self._compute_stored_update_weights(
             state, cohort, self._estimate_probabilities(after, cohort)
         )
         weight_count, version = state.weight_count + 1, state.version.copy()
@@ -146,8 +153,11 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         after = replace(after, version=version, weight_sum=weight_sum, weight_count=weight_count)
         return after, (sums["arrived"] + sums["absent"]) / seen
 
-    def _count_arrivals(self, state: ArrivalHistory, cohort: Cohort) -> ArrivalHistory:
-        """Update each arriving client's number of arrivals and its mean interval between arrivals."""
+    def _record_update_arrivals(self, state: ArrivalHistory, cohort: Cohort) -> ArrivalHistory:
+        """Record whose updates reached the asynchronous server in this step, to estimate how often clients report.
+
+        This updates the number of arrivals of each such client, and its mean interval between arrivals.
+        """
         clients = np.unique(cohort.clients)
         buffers, last_step, interval = state.buffers.copy(), state.last_step.copy(), state.interval.copy()
         newest = np.minimum(cohort.round - last_step[clients], self.cutoff)
@@ -157,7 +167,7 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         return replace(state, buffers=buffers, last_step=last_step, interval=interval)
 
     def _estimate_probabilities(self, counted: ArrivalHistory, cohort: Cohort) -> Vector:
-        """Return each client's probability of being in a buffer, (N,)."""
+        """Estimate each client's probability (N,) of having an update in the buffer of an asynchronous server step."""
         seen = counted.buffers > 0
         if self.probabilities == "estimated":
             return 1.0 / np.where(seen, counted.interval, self.cutoff)
@@ -166,7 +176,7 @@ class FedStaleAsync(Rule[ArrivalHistory]):
             return np.full(len(seen), max(share, LOWEST_UNIFORM_PROBABILITY))
         return np.broadcast_to(np.asarray(self.probabilities, np.float64), seen.shape)
 
-    def _compute_memory_weights(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
+    def _compute_stored_update_weights(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
         """Return the weight (N,) of each client's stored update, given its age; 0 if there is no stored update."""
         stored, b = np.flatnonzero(state.buffers), np.zeros(len(p))
         b[stored] = self._compute_staleness_weights(

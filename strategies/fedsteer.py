@@ -44,7 +44,7 @@ TINY = 1e-8
 
 @dataclass(frozen=True)
 class FedSteerState:
-    """FedSteer's server state, with k core clients, N clients and d parameters.
+    """FedSteer's server state, which estimates all N clients' updates (d,) from those of k "core" clients.
 
     Attributes
     ----------
@@ -94,14 +94,17 @@ class FedSteer(Rule[FedSteerState]):
     """The source of the participation probabilities p_i."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject a list of core clients that is empty, has duplicates, or is combined with the selection options."""
+        """Validate the option `core`, which lists the clients whose updates FedSteer uses to estimate all others.
+
+        The list must not be empty, have duplicates, or be combined with the options for automatic selection.
+        """
         if not isinstance(self.core, tuple):
             return
         if not self.core or len(set(self.core)) < len(self.core):
             yield "core", f"must list at least one client, each only once, got {list(self.core)}"
         for key in ("core_size", "selection_rounds"):
             if getattr(self, key) != getattr(FedSteer, key):
-                yield key, "has no effect when `core` lists the clients; remove it"
+                yield key, "only applies if FedSteer selects its core clients, but `core` lists them; remove this key"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Reject a client id in the `core` option that does not exist in this run."""
@@ -113,7 +116,7 @@ class FedSteer(Rule[FedSteerState]):
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> FedSteerState:
-        """Return FedSteer's initial state, in which the basis and all clients' coefficients are zero."""
+        """Return FedSteer's initial state, in which the estimate of every client's update is zero."""
         count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
         for key, message in self.find_problems_in(
@@ -133,11 +136,15 @@ class FedSteer(Rule[FedSteerState]):
         return {"deltas": ClientRows()}
 
     def step(self, state: FedSteerState, cohort: Cohort, sums: Sums) -> tuple[FedSteerState, Vector]:
-        """Compute the model update from the basis of core updates, then update the coefficients and the basis."""
+        """Compute FedSteer's model update, estimating absent clients' updates from those of a few "core" clients.
+
+        Each estimate is a linear combination of the core clients' stored updates. The participants' coefficients and
+        the stored core updates are then refreshed.
+        """
         deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
         # All products use `einsum`, because the rounding of `@` depends on the number of threads.
         refitted = state.coefficients.copy()
-        refitted[clients] = self._fit_coefficients(state.basis, deltas)
+        refitted[clients] = self._fit_basis_coefficients(state.basis, deltas)
         used = refitted if self.refit == "before" else state.coefficients
         scaled = weights[clients] * state.inverse.get_factors()[clients]  # a_i / p_i
         mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
@@ -147,20 +154,23 @@ class FedSteer(Rule[FedSteerState]):
         last = np.searchsorted(clients, state.core[present], side="right") - 1  # A buffer can hold a client twice.
         basis[present] = deltas[last] / len(basis)
         state = replace(state, inverse=state.inverse.update_estimate(cohort), basis=basis, coefficients=refitted)
-        return self._choose_core(state, cohort, deltas) if state.selecting else state, update
+        return self._select_core_clients(state, cohort, deltas) if state.selecting else state, update
 
     def build_diagnostics(self, state: FedSteerState, cohort: Cohort) -> Diagnostics:
-        """Report the core clients, and the inverse participation probabilities if they are estimated."""
+        """Report which clients form FedSteer's basis, and the inverse participation probabilities if estimated."""
         base, members = state.inverse.build_diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
         return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 
-    def _fit_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
+    def _fit_basis_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
         """Express each update (n, d) as a combination of the basis vectors (k, d) by ridge regression."""
         gram = np.einsum("kd,ld->kl", basis, basis) + self.ridge * np.eye(len(basis))
         return _solve_linear_systems(gram, np.einsum("id,kd->ik", deltas, basis))
 
-    def _choose_core(self, state: FedSteerState, cohort: Cohort, deltas: Vector) -> FedSteerState:
-        """Select the core clients again from all clients seen so far, and refit those clients' coefficients."""
+    def _select_core_clients(self, state: FedSteerState, cohort: Cohort, deltas: Vector) -> FedSteerState:
+        """Reselect FedSteer's core clients, whose updates form the basis for estimating other clients' updates.
+
+        The candidates are all clients seen so far. Their coefficients are refitted to the new basis.
+        """
         seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
@@ -169,7 +179,7 @@ class FedSteer(Rule[FedSteerState]):
         chosen = select_by_matching_pursuit(updates, updates, importance[seen], size, self.ridge)
         core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
         core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size
-        coefficients[seen] = self._fit_coefficients(basis, updates)
+        coefficients[seen] = self._fit_basis_coefficients(basis, updates)
         if cohort.round < self.selection_rounds or len(seen) < size:
             return FedSteerState(state.inverse, core, basis, coefficients, True, seen, updates)
         return FedSteerState(state.inverse, core, basis, coefficients, False, core[:0], np.zeros((0, basis.shape[1])))

@@ -114,5 +114,5 @@ class FedVARP(Rule[FedStaleState]):
         return state.mean
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
-        """Report the estimated inverse participation probabilities, if they are estimated."""
+        """Report the clients' inverse participation probabilities, if FedVARP estimates them during the run."""
         return state.inverse.build_diagnostics(cohort)

@@ -65,7 +65,7 @@ class Fisher(Rule[Population]):
         return {"fisher": fisher, "fisher x local": fisher * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population as the state, because it holds the client weights."""
+        """Return the server state for Fisher-weighted averaging: the `Population`, which holds the client weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:

@@ -59,7 +59,7 @@ class GossipState:
 
 @dataclass(frozen=True)
 class RoundMessages:
-    """The messages that clients exchange in one round.
+    """The result of one round of gossip communication: which models each client averages, and message counts.
 
     Attributes
     ----------
@@ -130,7 +130,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        """The option values that `preset` stands for. They apply to the keys that the user did not set."""
+        """The option values of the selected `preset`, a paper's gossip settings. They fill in the unset options."""
         return PRESETS.get(self.preset or "", {})
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
@@ -177,11 +177,11 @@ class Gossip(TracksExplicitKeys, PeerRule):
         # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
         graph = graph.select_arcs(sending)
         attempted = len(graph.senders)
-        graph = graph.select_arcs(~self._find_failed_arcs(graph, world.seed, round))
+        graph = graph.select_arcs(~self._find_dropped_edges(graph, world.seed, round))
         fresh = self._create_delivered_messages(graph, world.seed, round)
         pending = state.pending.concatenate(fresh)
         arrived = pending.arrival <= round
-        merging = arrived & self._find_mergeable_messages(pending, arrived, world.num_clients, present)
+        merging = arrived & self._find_messages_ready_to_average(pending, arrived, world.num_clients, present)
         merged = pending.select(np.flatnonzero(merging))
         rows = mixing.build_mixing_rows(
             merged.receivers,
@@ -209,7 +209,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         )
         return replace(state, pending=after), exchange
 
-    def _find_failed_arcs(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
+    def _find_dropped_edges(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
         """Return a mask of the graph's directed edges that fail in this round because of `edge_drop_fraction`."""
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
@@ -234,10 +234,13 @@ class Gossip(TracksExplicitKeys, PeerRule):
         )
         return posted.select(np.flatnonzero(~lost))
 
-    def _find_mergeable_messages(
+    def _find_messages_ready_to_average(
         self, pending: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
-        """Return a mask of the messages whose receiver is available and has received enough models to average them."""
+        """Return a mask of the gossip messages whose models the receivers can average in this round.
+
+        A receiver must be available, and must have received enough models.
+        """
         can_merge = np.zeros(num_clients, bool)
         can_merge[present] = True
         if self.asynchronous is not None:

@@ -38,7 +38,7 @@ class InverseProbabilities:
         return 1.0 / self.population.probabilities
 
     def matches_independent_sampling(self, population: Population) -> bool:
-        """Return whether clients take part independently, with exactly the probabilities that this object uses."""
+        """Return whether clients participate independently, with exactly the probabilities that the rule assumes."""
         known = self.population.probabilities
         if (
             self.estimator is not None
@@ -67,7 +67,10 @@ class InverseProbabilities:
 
 
 def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
-    """Create the provider of inverse participation probabilities that a strategy's `probabilities` option selects."""
+    """Create the source of each client's weight 1 / p_i, where p_i is its participation probability.
+
+    The strategy's option `probabilities` decides whether the p_i are known, listed in the scenario, or estimated.
+    """
     if probabilities == "estimated":
         return InverseProbabilities(population, participation_intervals.create_estimator(population.num_clients))
     if isinstance(probabilities, tuple):

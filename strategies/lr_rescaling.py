@@ -19,7 +19,7 @@ Rates = Callable[[int], float]
 
 
 def compute_rate_ratio(now: float, before: float) -> float:
-    """Return the ratio of the learning rates `now` and `before`, which rescales a stored update.
+    """Return the factor `now / before` that rescales an update stored at an earlier learning rate to the current one.
 
     If `before` is 0, the result is 0, or 1 if `now` is 0 too.
 

@@ -63,12 +63,12 @@ class MIFA(Rule[MifaState]):
         """Return MIFA's initial state, in which the mean of the stored updates is zero."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
-    def _should_update(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
+    def _should_update_model(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
         if len(cohort) == 0 and self.on_empty == "skip":
             return False
         return self.init == "zero" or bool(seen.all())
 
-    def _mark_seen(self, state: MifaState, cohort: Cohort) -> npt.NDArray[np.bool_]:
+    def _mark_participants_seen(self, state: MifaState, cohort: Cohort) -> npt.NDArray[np.bool_]:
         seen = state.seen.copy()
         seen[cohort.clients] = True
         return seen
@@ -82,8 +82,8 @@ class MIFA(Rule[MifaState]):
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
         """Update the mean of all clients' stored updates, and return the new mean as the model update."""
         mean = state.mean + sums["innovation"]
-        seen = self._mark_seen(state, cohort)
-        return MifaState(mean, seen, state.population), mean if self._should_update(seen, cohort) else None
+        seen = self._mark_participants_seen(state, cohort)
+        return MifaState(mean, seen, state.population), mean if self._should_update_model(seen, cohort) else None
 
     def get_stored_update_mean(self, state: MifaState) -> Vector:
         """Return the weighted mean of all clients' stored updates."""

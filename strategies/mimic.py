@@ -38,7 +38,7 @@ from fedsim.strategies.inverse_probability import check_uniform_weights
 
 @dataclass(frozen=True)
 class MimicState:
-    """MimiC's server state: the server's update from each round in which some client last participated.
+    """MimiC's server state: for each client, the server's model update of the last round in which it took part.
 
     Attributes
     ----------
@@ -76,7 +76,7 @@ class MimiC(Rule[MimicState]):
         yield from check_uniform_weights(self.weights, "mimic")
 
     def start(self, params: Parameters, population: Population) -> MimicState:
-        """Start with no stored updates."""
+        """Return MimiC's initial server state, in which no client has participated and no update is stored."""
         never = np.zeros(population.num_clients, np.int64)
         return MimicState(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
 

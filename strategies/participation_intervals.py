@@ -67,7 +67,7 @@ def update_estimator(intervals: IntervalEstimatorState, clients: Ids, cutoff: in
 
 
 def build_diagnostics(used: IntervalEstimatorState, cohort: Cohort, cutoff: int | None) -> Diagnostics:
-    """Report the estimated inverse probabilities of a round, and the clients whose absence reaches the cutoff."""
+    """Report the estimated inverse participation probabilities, and which clients were absent for `cutoff` rounds."""
     if cutoff is None:
         return Diagnostics({}, {WEIGHT: used.weight, CUTOFF: np.zeros(len(used.open), bool)})
     capped = used.open + 1 == cutoff

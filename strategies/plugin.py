@@ -48,27 +48,33 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
                 plugin_ref,
                 f"defines {name}{signature}, but fedsim calls it with ({', '.join(arguments)})",
             ) from None
-    checked = {"ask": _wrap_ask(plugin_ref, cls), "step": _wrap_step(plugin_ref, cls)} if issubclass(cls, Rule) else {}
+    checked = (
+        {"ask": _add_checks_to_ask_method(plugin_ref, cls), "step": _add_checks_to_step_method(plugin_ref, cls)}
+        if issubclass(cls, Rule)
+        else {}
+    )
     return build_plugin_config(
         extension_point, plugin_ref, "name", cls, methods=checked, wrapped_methods=[*methods, *OPTIONAL_METHODS]
     )
 
 
-def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
-    """Wrap a rule's `ask` so that invalid requests raise an error that names the user's code."""
+def _add_checks_to_ask_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
+    """Wrap a custom rule's `ask` method to validate the sums that it requests. Errors name the user's code."""
     ask = wrap_user_method(cls.ask, str(plugin_ref.text))
 
     @wraps(cls.ask)
     def checked_ask(self: Rule, state: Any, cohort: Cohort) -> Any:
         result = ask(self, state, cohort)
         if not isinstance(result, Mapping):
-            raise _build_error(plugin_ref, f"ask must return a dict of sums by name, got {type(result).__name__}")
+            raise _build_plugin_error(
+                plugin_ref, f"ask must return a dict of sums by name, got {type(result).__name__}"
+            )
         for name, request in result.items():
             if not isinstance(request, SumRequest):
                 kinds = "a LinearSum, Dot, ClientRows or ClientDots"
-                raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
+                raise _build_plugin_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
             if isinstance(request, ClientRows) and self.linear:
-                raise _build_error(
+                raise _build_plugin_error(
                     plugin_ref,
                     f"ask: {name!r} requests individual client updates (ClientRows); set linear = False on the class",
                 )
@@ -79,18 +85,18 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
                     text = (
                         f"of shape {np.shape(coefficients)} for {len(cohort)} clients; give one coefficient per client"
                     )
-                    raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
+                    raise _build_plugin_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if request.reads_stored_updates and not self.stores_updates:
                 text = (
                     "the clients' previous updates; set stores_updates = True on the class so that clients store them"
                 )
-                raise _build_error(plugin_ref, f"ask: {name!r} uses {text}")
+                raise _build_plugin_error(plugin_ref, f"ask: {name!r} uses {text}")
         return result
 
     return checked_ask
 
 
-def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
+def _add_checks_to_step_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a custom rule's `step` so that it raises an error if the update has the wrong shape or is not finite."""
     step = wrap_user_method(cls.step, str(plugin_ref.text))
 
@@ -98,22 +104,27 @@ def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     def checked_step(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
         result = step(self, state, cohort, sums)
         if not isinstance(result, tuple) or len(result) != 2:
-            raise _build_error(plugin_ref, f"step must return (state, update), got {_describe_value(result)}")
+            raise _build_plugin_error(plugin_ref, f"step must return (state, update), got {_describe_value(result)}")
         # The longest sum or row has length d. Dot products have length 1, so d is unknown if there is nothing else.
         length, shape = max((np.shape(total)[-1] for total in sums.values()), default=1), np.shape(result[1])
         if result[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
-            raise _build_error(
+            raise _build_plugin_error(
                 plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(result[1])}"
             )
-        if result[1] is not None and (bad := _count_new_non_finite(result[1], sums)):
-            raise _build_error(plugin_ref, f"step: {bad} of {np.size(result[1])} numbers of the update are not finite")
+        if result[1] is not None and (bad := _count_non_finite_from_rule(result[1], sums)):
+            raise _build_plugin_error(
+                plugin_ref, f"step: {bad} of {np.size(result[1])} numbers of the update are not finite"
+            )
         return result
 
     return checked_step
 
 
-def _count_new_non_finite(update: Vector, sums: Sums) -> int:
-    """Return the number of non-finite entries of an update, or 0 if the sums were already non-finite."""
+def _count_non_finite_from_rule(update: Vector, sums: Sums) -> int:
+    """Count the NaN and infinite entries that a custom rule introduced into its model update.
+
+    Return 0 if the sums of client updates that the rule received were already non-finite.
+    """
     bad = np.size(update) - int(np.isfinite(update).sum())
     # If the clients diverged, the rule is not at fault.
     return bad if bad and all(np.isfinite(total).all() for total in sums.values()) else 0
@@ -123,7 +134,7 @@ def _describe_value(value: Any) -> str:
     return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
 
 
-def _build_error(plugin_ref: PluginRef, text: str) -> PluginError:
+def _build_plugin_error(plugin_ref: PluginRef, text: str) -> PluginError:
     return PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
 
 

@@ -91,12 +91,15 @@ class StockFlowerStrategy(Strategy):
 
     @property
     def inner_or_default(self) -> WrappedFlowerStrategy:
-        """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
+        """The strategy that a Flower wrapper, such as one for differential privacy, wraps. The default is FedAvg."""
         return self.inner or WrappedFlowerStrategy()
 
     @property
     def proximal_mu(self) -> float | None:
-        """The mu that FedProx, alone or inside a wrapper, sends to the clients. None for other strategies."""
+        """The proximal coefficient mu that Flower's FedProx sends to the clients, or None for other strategies.
+
+        FedProx may also be inside a wrapper strategy, such as one for differential privacy.
+        """
         for part in (self, self.inner):
             if part is not None and part.flower == "FedProx":
                 return float(part.options.get("proximal_mu", 0.0))

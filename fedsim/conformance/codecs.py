@@ -70,7 +70,7 @@ def check_lossless(codec: Codec) -> Verdict:
 
 
 @dataclass(frozen=True)
-class _DrawStatistics:
+class _CompressionErrorStatistics:
     """The bias and the error of a random codec, estimated by compressing one vector many times.
 
     `bias` is the largest bias of any entry, measured in standard errors. `squared_error` is the mean relative squared
@@ -82,13 +82,13 @@ class _DrawStatistics:
     standard_error: float
 
 
-def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
+def _measure_bias_and_error(codec: Codec, vector: Row) -> _CompressionErrorStatistics:
     decoded_draws = np.stack([_compress(codec, vector, draw) for draw in range(DRAWS)]).astype(np.float64)
     spread = decoded_draws.std(axis=0, ddof=1) / sqrt(DRAWS)
     gap = np.abs(decoded_draws.mean(axis=0) - vector)
     bias = float((gap / np.maximum(spread, 1e-6 * np.abs(vector).max())).max())
     losses = ((decoded_draws - vector) ** 2).sum(axis=1) / float((vector.astype(np.float64) ** 2).sum())
-    return _DrawStatistics(bias, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
+    return _CompressionErrorStatistics(bias, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
 
 
 @named_check("Unbiased")
@@ -99,7 +99,7 @@ def check_unbiased(codec: Codec) -> Verdict:
     """
     if not codec.unbiased:
         return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
-    worst = max(_measure_draws(codec, vector).bias for vector in _build_test_vectors())
+    worst = max(_measure_bias_and_error(codec, vector).bias for vector in _build_test_vectors())
     return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"the largest bias is {worst:.2f} standard errors")
 
 
@@ -116,7 +116,7 @@ def check_error_bound(codec: Codec) -> Verdict:
         return not_applicable("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
         return Verdict("has_its_variance", False, f"the contraction must be in (0, 1], got {delta:g}")
-    results = [_measure_draws(codec, vector) for vector in _build_test_vectors()]
+    results = [_measure_bias_and_error(codec, vector) for vector in _build_test_vectors()]
     excess = max(result.squared_error - DEVIATIONS * result.standard_error for result in results)
     return Verdict(
         "has_its_variance",

@@ -52,7 +52,7 @@ def check_reaches_optimum(rule: Rule, problem: QuadraticProblem | None = None) -
         "one random client": draw_single_client_cohorts(ROUNDS, 2, 7),
     }
     for name, cohorts in schedules.items():
-        last = _simulate_to_end(rule, problem, cohorts)
+        last = _simulate_all_rounds(rule, problem, cohorts)
         with np.errstate(invalid="ignore", over="ignore"):
             error = float(np.abs(last.params - problem.optimum).max())
         holds &= bool(error < TOLERANCE)
@@ -98,7 +98,10 @@ def check_zero_strength_has_no_effect(rule: Rule) -> Verdict:
 
 @named_check("delay")
 def check_state_while_absent(rule: Rule) -> Verdict:
-    """Check that a client's stored vectors do not change in 50 rounds of absence, and the model stays finite."""
+    """Check that a client's stored vectors do not change in 50 rounds of absence, and the model stays finite.
+
+    The stored vectors are the client's state of a drift correction, such as its control variate in SCAFFOLD.
+    """
     correction = rule.get_correction()
     if correction is None or not correction.stored_vectors:
         return not_applicable(
@@ -147,7 +150,7 @@ def check_clients_independent(rule: Rule) -> Verdict:
     return Verdict("rows", error == 0.0, f"batched and separate clients differ by at most {error:.1e}")
 
 
-def _simulate_to_end(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]]) -> SimulationState:
+def _simulate_all_rounds(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]]) -> SimulationState:
     with np.errstate(invalid="ignore", over="ignore"):  # a wrong correction may diverge
         *_, last = simulate(rule, problem, cohorts)
     return last

@@ -23,11 +23,11 @@ CENTERS = np.random.default_rng(2).normal(size=(CLIENTS, 5)).astype(np.float32)
 SHAPES = {"a": (3,), "b": (2, 1)}
 
 
-class _ClientListGrid(Grid):
+class _FakeFlowerGrid(Grid):
     """A stand-in for Flower's `Grid` that only lists node ids. The checks answer the strategy's messages directly."""
 
     def set_run(self, run: Any) -> None:
-        """Ignore the Flower run, because the conformance checks do not start one."""
+        """Do nothing. Flower's `Grid` interface requires this method, but the conformance checks start no run."""
 
     @property
     def run(self) -> Any:
@@ -62,7 +62,10 @@ def silenced_flower_log() -> Iterator[None]:
 
 @contextmanager
 def _isolate_global_state() -> Iterator[None]:
-    """Prepare Flower's global state for creating messages, and restore it and the random generators afterward."""
+    """Set the global variables that Flower needs to create messages outside a run, inside a `with` block.
+
+    Afterward, these variables and the global random generators are restored.
+    """
     identity = TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id  # the public ones raise when unset
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, 1, 1
     try:
@@ -77,17 +80,20 @@ def _build_array_record(values: Vector) -> ArrayRecord:
     return ArrayRecord({"a": Array(a), "b": Array(b.reshape(2, 1))})
 
 
-def _flatten_record(record: ArrayRecord) -> Vector:
+def _flatten_array_record(record: ArrayRecord) -> Vector:
     return np.concatenate([record[name].numpy().ravel() for name in SHAPES]).astype(np.float64)
 
 
-def _build_replies(messages: Iterable[Message]) -> list[Message]:
-    """Return simulated client replies, in which each client has moved a third of the way to its optimum."""
+def _build_client_replies(messages: Iterable[Message]) -> list[Message]:
+    """Simulate the clients' replies to a Flower strategy, for a conformance check.
+
+    Each client returns a model that has moved a third of the way to the client's own optimum.
+    """
     replies = []
     for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
         client = message.metadata.dst_node_id - 1
         (arrays,) = message.content.array_records.values()
-        start = _flatten_record(arrays)
+        start = _flatten_array_record(arrays)
         reported = MetricRecord({"num-examples": client + 1, "train_loss": 1.0 + client})
         content = RecordDict(
             {"arrays": _build_array_record(start + (CENTERS[client] - start) / 3), "metrics": reported}
@@ -109,19 +115,19 @@ def _run_rounds(
             seed_generators(round)
             messages = list(
                 strategy.configure_train(
-                    round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _ClientListGrid()
+                    round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _FakeFlowerGrid()
                 )
             )
-            replies = [] if round == empty else order(_build_replies(messages))
+            replies = [] if round == empty else order(_build_client_replies(messages))
             averaged, _ = strategy.aggregate_train(round, replies)
             records.append(averaged)
-            params = params if averaged is None else _flatten_record(averaged)
+            params = params if averaged is None else _flatten_array_record(averaged)
     return records
 
 
 def _get_final_model(records: list[Any]) -> Vector:
     models = [one for one in records if one is not None]
-    return _flatten_record(models[-1]) if models else np.zeros(5)
+    return _flatten_array_record(models[-1]) if models else np.zeros(5)
 
 
 @named_check("repeatable")
@@ -165,12 +171,16 @@ def check_no_mutation(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy modifies neither the model nor the replies that it receives."""
     with _isolate_global_state():
         strategy, model = create_strategy(), _build_array_record(np.zeros(5))
-        replies = _build_replies(strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _ClientListGrid()))
-        before = [_flatten_record(one.content.array_records["arrays"]).tobytes() for one in replies]
+        replies = _build_client_replies(
+            strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _FakeFlowerGrid())
+        )
+        before = [_flatten_array_record(one.content.array_records["arrays"]).tobytes() for one in replies]
         strategy.aggregate_train(1, replies)
     after = [one.content.array_records.get("arrays") for one in replies]
-    changed = sum(now is None or _flatten_record(now).tobytes() != was for now, was in zip(after, before, strict=True))
-    same = not _flatten_record(model).any()
+    changed = sum(
+        now is None or _flatten_array_record(now).tobytes() != was for now, was in zip(after, before, strict=True)
+    )
+    same = not _flatten_array_record(model).any()
     observed = f"{changed} of {len(replies)} replies were modified; the model was {'unchanged' if same else 'modified'}"
     return Verdict("pure", same and not changed, observed)
 

@@ -42,7 +42,7 @@ class TrainingFixture:
     clients: tuple[int, ...]
 
 
-def _collect_states(results: Mapping[int, TrainingResult]) -> dict[int, bytes]:
+def _collect_client_states(results: Mapping[int, TrainingResult]) -> dict[int, bytes]:
     return {client: result.state for client, result in results.items() if result.state is not None}
 
 
@@ -50,7 +50,7 @@ def _convert_results_to_bytes(results: Mapping[int, TrainingResult]) -> dict[int
     return {client: (result.delta.tobytes(), result.state) for client, result in results.items()}
 
 
-def _compare_results(
+def _compare_training_results(
     name: str, one: Mapping[int, TrainingResult], other: Mapping[int, TrainingResult], comparison: str
 ) -> Verdict:
     left, right = _convert_results_to_bytes(one), _convert_results_to_bytes(other)
@@ -62,7 +62,7 @@ def _compare_results(
 def check_repeatable(fixture: TrainingFixture) -> Verdict:
     """Check that custom local training gives bitwise identical results in two runs of the same round."""
     one, other = (fixture.create_trainer()(fixture.clients, 1, {}) for _ in range(2))
-    return _compare_results("seeded", one, other, "two runs")
+    return _compare_training_results("seeded", one, other, "two runs")
 
 
 @named_check("generators")
@@ -75,7 +75,7 @@ def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
             before = read_global_generators()
             runs.append(fixture.create_trainer()(fixture.clients, 1, {}))
             changed |= before != read_global_generators()
-    verdict = _compare_results("generators", runs[0], runs[1], "under other global seeds")
+    verdict = _compare_training_results("generators", runs[0], runs[1], "under other global seeds")
     return Verdict(
         "generators",
         verdict.holds and not changed,
@@ -97,22 +97,22 @@ def check_update_shape(fixture: TrainingFixture) -> Verdict:
 def check_resumable(fixture: TrainingFixture) -> Verdict:
     """Check that local training gives identical results after the clients' state moves to another worker."""
     train = fixture.create_trainer()
-    states = _collect_states(train(fixture.clients, 1, {}))
+    states = _collect_client_states(train(fixture.clients, 1, {}))
     straight = train(fixture.clients, 2, states)
     elsewhere = fixture.create_trainer()(
         fixture.clients, 2, {client: fixture.reserialize(state) for client, state in states.items()}
     )
-    return _compare_results("resumes", straight, elsewhere, "round 2 on another host")
+    return _compare_training_results("resumes", straight, elsewhere, "round 2 on another host")
 
 
 @named_check("keeps")
 def check_repeatable_from_state(fixture: TrainingFixture) -> Verdict:
     """Check that repeating a round of local training with the same client state gives the same result."""
     train = fixture.create_trainer()
-    states = _collect_states(train(fixture.clients, 1, {}))
+    states = _collect_client_states(train(fixture.clients, 1, {}))
     if not states:
         return not_applicable("keeps", "the clients keep no state")
-    return _compare_results(
+    return _compare_training_results(
         "keeps", train(fixture.clients, 2, states), train(fixture.clients, 2, states), "the same round twice"
     )
 
@@ -122,4 +122,4 @@ def check_clients_independent(fixture: TrainingFixture) -> Verdict:
     """Check that a client's training result does not depend on which other clients train on the same worker."""
     together = fixture.create_trainer()(fixture.clients, 1, {})
     alone = {client: fixture.create_trainer()((client,), 1, {})[client] for client in fixture.clients}
-    return _compare_results("company", together, alone, "trained alone")
+    return _compare_training_results("company", together, alone, "trained alone")

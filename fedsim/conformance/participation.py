@@ -18,7 +18,7 @@ MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
 
 
 def _build_environment(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:
-    """Return a test environment whose clients hold three classes in different proportions."""
+    """Return the run settings for testing a participation process: clients with different mixes of three classes."""
     counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
     return EnvironmentInfo(seed, clients, lambda: counts)
 

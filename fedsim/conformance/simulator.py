@@ -200,7 +200,10 @@ def simulate(
 def build_hook_inputs(
     rule: Rule, problem: QuadraticProblem, current: SimulationState, clients: Ids
 ) -> tuple[ClientInstructions, HookInputs]:
-    """Return the inputs of the client-side hooks for the next round: the server's message and the clients' state."""
+    """Build the argument of a strategy's `before_training` and `after_training` hooks for a simulated round.
+
+    It holds the data that the server sends and the vectors that the clients have stored.
+    """
     cohort, correction = Cohort(current.round + 1, clients), rule.get_correction()
     order = rule.build_instructions(current.rule_state, cohort)
     if correction is not None:

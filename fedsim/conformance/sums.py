@@ -78,7 +78,10 @@ def _compute_node_sum(
 
 @named_check("who replies")
 def check_coefficients_independent(rule: Rule) -> Verdict:
-    """Check that a client's coefficient in a requested sum does not depend on which other clients take part."""
+    """Check that a client's coefficient in a requested sum does not depend on which other clients take part.
+
+    The coefficient is the weight of the client's update in a sum that an aggregation rule requests in `ask`.
+    """
     compared = 0
     for current, clients in _pair_states_with_cohorts(rule):
         round = current.round + 1

@@ -28,20 +28,23 @@ def check_renumbering(rule: Rule) -> Verdict:
         probabilities=problem.probabilities[PERMUTATION],
     )
     renumbered = [sorted(int(np.flatnonzero(client == PERMUTATION)[0]) for client in clients) for clients in COHORTS]
-    return _compare_trajectories(
-        "names", _compute_trajectory(rule, problem), _compute_trajectory(rule, other, renumbered)
+    return _compare_model_trajectories(
+        "names", _compute_model_trajectory(rule, problem), _compute_model_trajectory(rule, other, renumbered)
     )
 
 
 @named_check("translation")
 def check_translation(rule: Rule) -> Verdict:
-    """Check that shifting all optima and the initial model by a constant shifts the trained model equally."""
+    """Check that shifting all optima and the initial model by a constant shifts the trained model equally.
+
+    The optima are those of the clients' quadratic objectives, on which the aggregation rule is simulated.
+    """
     if rule.get_correction() is not None:
         return not_applicable("translation", "checked only for a rule without a correction")
     problem = build_five_client_problem()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
-    return _compare_trajectories(
-        "translation", _compute_trajectory(rule, problem) + 8.0, _compute_trajectory(rule, other)
+    return _compare_model_trajectories(
+        "translation", _compute_model_trajectory(rule, problem) + 8.0, _compute_model_trajectory(rule, other)
     )
 
 
@@ -53,13 +56,15 @@ def check_scaling(rule: Rule) -> Verdict:
         return not_applicable("scale", why)
     problem = build_five_client_problem()
     other = replace(problem, centers=2.0 * problem.centers, start=2.0 * problem.start)
-    return _compare_trajectories("scale", 2.0 * _compute_trajectory(rule, problem), _compute_trajectory(rule, other))
+    return _compare_model_trajectories(
+        "scale", 2.0 * _compute_model_trajectory(rule, problem), _compute_model_trajectory(rule, other)
+    )
 
 
-def _compute_trajectory(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]] = COHORTS) -> Vector:
+def _compute_model_trajectory(rule: Rule, problem: QuadraticProblem, cohorts: list[list[int]] = COHORTS) -> Vector:
     return np.array([state.params for state in simulate(rule, problem, cohorts)])
 
 
-def _compare_trajectories(name: str, expected: Vector, actual: Vector) -> Verdict:
+def _compare_model_trajectories(name: str, expected: Vector, actual: Vector) -> Verdict:
     difference = float(np.abs(expected - actual).max())
     return Verdict(name, difference < TOLERANCE, f"the models differ by at most {difference:.1e}")

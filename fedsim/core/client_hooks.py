@@ -64,7 +64,10 @@ class ClientInstructions:
         return "NO_INSTRUCTIONS" if self is NO_INSTRUCTIONS else super().__reduce_ex__(protocol)
 
     def merge(self, other: ClientInstructions) -> ClientInstructions:
-        """Merge two sets of client instructions. Their vectors and per-client numbers must have different names."""
+        """Combine two sets of extra data that the server sends with the model, such as a rule's and a correction's.
+
+        The vectors and per-client numbers of the two sets must have different names.
+        """
         duplicates = set(self.shared) & set(other.shared) | set(self.per_client) & set(other.per_client)
         assert not duplicates, f"the rule and its correction both send {duplicates} to the clients; rename one"
         return ClientInstructions(
@@ -76,13 +79,13 @@ class ClientInstructions:
         )
 
     def select_clients(self, places: npt.NDArray[Any]) -> ClientInstructions:
-        """Return a copy of the instructions for only the participants at the given positions."""
+        """Restrict the extra data that the server sends with the model to the participants at the given positions."""
         if not self.per_client:
             return self
         return replace(self, per_client={name: values[places] for name, values in self.per_client.items()})
 
     def to_float32(self) -> ClientInstructions:
-        """Return the instructions as the clients receive them, with the shared vectors converted to float32."""
+        """Return the extra data that the server sends with the model, with its vectors in float32 as transmitted."""
         if self.is_empty:
             return NO_INSTRUCTIONS
         return replace(
@@ -230,7 +233,10 @@ class TrainingAdjustments:
     decay: float = 0.0
 
     def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
-        """Return the round number that seeds the clients' random draws, or one number per client if they differ."""
+        """Return the round number that seeds the randomness of local training, such as the order of the batches.
+
+        If the clients of a batch need different round numbers, return one per client.
+        """
         if self.draw_rounds is None:
             return round
         return self.draw_rounds if (self.draw_rounds != self.draw_rounds[0]).any() else int(self.draw_rounds[0])
@@ -283,14 +289,19 @@ class ClientHooks:
         return {}
 
     def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
-        """Return the value (C, d) of each stored vector that the server already has. Only the change is compressed.
+        """Return the baseline (C, d) that is subtracted from each stored client vector before it is compressed.
 
-        By default these are the vectors that the clients stored. Override this if a vector does not start from zero.
+        The server already knows the baseline, so a client uploads only the change, for example of its control variate.
+        By default the baseline is the vector that the client stored last. Override this if a vector does not start from
+        zero.
         """
         return lane.stored
 
     @property
     def has_no_hooks(self) -> bool:
-        """Whether the object overrides neither `before_training` nor `after_training`, so that both can be skipped."""
+        """Whether this strategy or correction runs no code on the clients, so that fedsim can skip its hooks.
+
+        This is the case if it overrides neither `before_training` nor `after_training`.
+        """
         cls = type(self)
         return cls.before_training is ClientHooks.before_training and cls.after_training is ClientHooks.after_training

@@ -22,7 +22,7 @@ from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strat
 
 @dataclass(frozen=True)
 class ClientQuery:
-    """A query that a clustered strategy sends to M clients before it assigns them to its k models.
+    """A request for the losses or updates of M clients, which a clustered strategy uses to assign them to k models.
 
     Attributes
     ----------
@@ -62,7 +62,7 @@ class ClusterRule(Strategy, ABC):
     """The aggregation rule that updates each model."""
 
     def __post_init__(self) -> None:
-        """Copy the `weights` option from the aggregation rule under `inner:`."""
+        """Give this clustered strategy the client weights (`weights`) of the aggregation rule that it wraps."""
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
@@ -83,7 +83,10 @@ class ClusterRule(Strategy, ABC):
                 "cannot be set here, because the inner rule decides the client weights; set inner.weights instead",
             )
         if isinstance(getattr(self.inner, "probabilities", None), tuple):
-            yield "inner.probabilities", "a list cannot be used, because clusters change; use known or estimated"
+            yield (
+                "inner.probabilities",
+                "cannot be a list, because clients move between clusters; use `known` or `estimated`",
+            )
         if getattr(self.inner, "server_noise", 0.0):
             text = "the noise protects the sum of updates, but not the cluster assignments; remove this key"
             yield "inner.server_noise", text
@@ -96,14 +99,14 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def stores_updates(self) -> bool:  # type: ignore[override]  # a class variable in the base class
-        """Whether clients store their last update, as the aggregation rule under `inner:` decides."""
+        """Whether clients store their last update. A clustered strategy takes this from the rule that it wraps."""
         return self.rule.stores_updates
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """How stored updates are used: as sent (`update`), or rescaled to the current learning rate (`gradient`).
+        """Whether stored client updates are reused as sent (`update`) or rescaled to the learning rate (`gradient`).
 
-        The aggregation rule under `inner:` decides this.
+        A clustered strategy takes this setting from the aggregation rule that it wraps (`inner:`).
         """
         return self.rule.memory_of
 
@@ -118,10 +121,13 @@ class ClusterRule(Strategy, ABC):
 
     @abstractmethod
     def start(self, population: Population) -> Any:
-        """Return the state before round 1, in which all clients are assigned to the first model."""
+        """Return a clustered strategy's state before round 1, when all clients are assigned to the first model."""
 
     def build_query(self, state: Any, cohort: Cohort) -> ClientQuery | None:
-        """Return a query for the clients' losses or updates before this round, or None to keep the clusters."""
+        """Request the clients' losses or updates, from which they are assigned to clusters before this round.
+
+        Return None to keep the current clusters.
+        """
         return None
 
     @abstractmethod

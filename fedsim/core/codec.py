@@ -87,7 +87,7 @@ class Codec(ABC):
         return None
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid or conflicting options."""
+        """Yield (option name, error message) for each invalid or conflicting option of this codec."""
         if self.weights is not None and self.feedback != "ef21":
             yield "weights", "is only used with feedback: ef21 (EF21-W); set feedback: ef21, or remove this key"
         if isinstance(self.weights, tuple) and not all(0 < weight < float("inf") for weight in self.weights):
@@ -99,7 +99,9 @@ class Codec(ABC):
 
 
 def count_kept_entries(k: float, size: int) -> int:
-    """Return how many of `size` entries to keep. An int `k` is a count, and a float is a fraction.
+    """Return how many of a vector's `size` entries a sparsifier such as top-k keeps.
+
+    An int `k` is a count, and a float is a fraction.
 
     >>> count_kept_entries(3, 10)
     3
@@ -114,5 +116,8 @@ def count_kept_entries(k: float, size: int) -> int:
 
 
 def check_k_fits_length(k: float, size: int) -> str | None:
-    """Return an error message if a sparsifier should keep more entries `k` than the vector has; else None."""
+    """Return an error message if `k`, the number of entries that a sparsifier keeps, exceeds the vector's length.
+
+    Return None if `k` is valid.
+    """
     return f"k: must be at most the vector's length, {size}, got {k}" if isinstance(k, int) and k > size else None

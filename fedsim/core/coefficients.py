@@ -59,7 +59,9 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     if mean is not None:
         # Write the running mean of the stored updates as coefficients.
         state = replace_array(state, mean, np.concatenate([np.zeros(num_participants), weights]))
-    sums = {name: _sum_unit_vectors(request, cohort, width) for name, request in rule.ask(state, cohort).items()}
+    sums = {
+        name: _compute_request_coefficients(request, cohort, width) for name, request in rule.ask(state, cohort).items()
+    }
     _, update = rule.step(state, cohort, sums)
     coefficients = np.zeros(width) if update is None else update
     return Coefficients(
@@ -67,8 +69,8 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     )
 
 
-def _sum_unit_vectors(request: SumRequest, cohort: Cohort, width: int) -> Vector:
-    """Return the coefficient that a requested sum gives to each client's update.
+def _compute_request_coefficients(request: SumRequest, cohort: Cohort, width: int) -> Vector:
+    """Return the coefficient of each client's update in one weighted sum that a strategy requested.
 
     The result lists the participants' new updates first, and then the stored updates of all clients.
     """

@@ -195,7 +195,7 @@ class Strategy(Generic[StateT]):
         return None
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid or conflicting options. fedsim reports them before training."""
+        """Yield (option name, error message) for each invalid or conflicting option, to report before training."""
         yield from ()
 
     def needs_probabilities(self) -> bool:
@@ -203,7 +203,10 @@ class Strategy(Generic[StateT]):
         return False
 
     def get_option_needing_independence(self) -> str | None:
-        """Return the name of an option that requires clients to participate independently, or None."""
+        """Return the name of a strategy option that is valid only if clients participate independently of each other.
+
+        Return None if no such option is set.
+        """
         return None
 
     def build_diagnostics(self, state: StateT, cohort: Cohort) -> Diagnostics:
@@ -233,7 +236,7 @@ class PeerRule(Strategy):
 
 @dataclass(frozen=True)
 class CorrectionContext:
-    """The settings that a drift correction inspects to decide whether it supports a scenario.
+    """The scenario settings that a client drift correction, such as SCAFFOLD, checks for compatibility.
 
     These are the aggregation rule and the sections `client:`, `participation:` and `memory:`.
     """
@@ -283,7 +286,7 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
     """The reason why the model must be the mean of all clients after every round, for the error message; or None."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid or conflicting options."""
+        """Yield (option name, error message) for each invalid or conflicting option of this drift correction."""
         yield from ()
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
@@ -291,7 +294,10 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         yield from ()
 
     def get_stored_vector_means(self, state: StateT) -> Mapping[str, Vector]:
-        """Return the server's running means of the clients' stored vectors, by name, so that fedsim can verify them."""
+        """Return the server's running means of the vectors that clients store, such as SCAFFOLD's control variates.
+
+        The means are keyed by the vector's name. fedsim uses them to verify that they match the clients' vectors.
+        """
         return {}
 
     def update_after_reclustering(self, state: StateT, sum_stored: Callable[[str, Vector], Vector]) -> StateT:
@@ -315,11 +321,15 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         """Return the correction's state before round 1, given the initial model parameters and all clients."""
 
     def build_instructions(self, state: StateT, cohort: Cohort) -> ClientInstructions:
-        """Return the data to send to the clients along with the model."""
+        """Return the data that this drift correction sends to the clients with the model, such as a control variate."""
         return NO_INSTRUCTIONS
 
     def ask(self, state: StateT, cohort: Cohort) -> Mapping[str, SumRequest]:
-        """Return the sums of client vectors that `step` needs in this round, as named requests like `LinearSum`."""
+        """Request the sums over the participants that this drift correction needs in a round, by name.
+
+        For example, SCAFFOLD requests a `LinearSum` of the changes in the control variates. `step` receives the
+        results.
+        """
         return {}
 
     @abstractmethod
@@ -405,7 +415,7 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
 
     @property
     def rule(self) -> Rule:
-        """The aggregation rule that updates the server model, which for a `Rule` is the object itself."""
+        """The aggregation rule of this strategy. A `Rule` wraps no other strategy, so it returns itself."""
         return self
 
     @property
@@ -516,7 +526,7 @@ class ParticipationProcess(Protocol):
 
 @dataclass(frozen=True)
 class EnvironmentInfo:
-    """The facts about a run that a participation process or a communication graph is built from.
+    """The run's settings, such as its seed, from which a participation process or a communication graph is built.
 
     Attributes
     ----------

@@ -45,7 +45,10 @@ class InputFields:
 
     @property
     def columns(self) -> dict[str, slice]:
-        """The slice of a packed input row that holds each named array."""
+        """For a model with dict inputs, the columns of each array, such as `input_ids`, in an example's flat row.
+
+        The arrays of one example are flattened and concatenated for storage. The result maps each name to its slice.
+        """
         slices, start = {}, 0
         for field in self.fields:
             slices[field.name] = slice(start, start + prod(field.shape))
@@ -54,6 +57,6 @@ class InputFields:
 
 
 def find_input_fields(data: object) -> InputFields | None:
-    """Return the fields of a dataset whose inputs are a dict of arrays, and None for any other dataset."""
+    """Return the names, shapes and dtypes of a dataset's inputs if they are a dict of arrays, and otherwise None."""
     fields = getattr(data, "input_fields", None)
     return fields if isinstance(fields, InputFields) else None

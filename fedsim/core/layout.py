@@ -41,23 +41,23 @@ class Buffers:
 
     @property
     def writable_size(self) -> int:
-        """The number of buffer entries that a client's training may change."""
+        """The number of entries in the model buffers, such as batch norm statistics, that local training may change."""
         return self.size - self.read_only
 
     @property
     def writable_names(self) -> tuple[str, ...]:
-        """The names of the buffers that a client's training may change."""
+        """The names of the model buffers, such as batch norm statistics, that local training may change."""
         ends = zip(self.names, accumulate(self.sizes), strict=True)
         return tuple(name for name, end in ends if end <= self.writable_size)
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """The number of entries of each buffer."""
+        """The number of entries of each model buffer, such as a batch norm layer's running mean."""
         return tuple(prod(shape) for shape in self.shapes)
 
     @cached_property
     def size(self) -> int:
-        """The total number of entries in all buffers."""
+        """The total number of entries in the model's buffers, such as batch norm statistics."""
         return sum(self.sizes)
 
     @cached_property

@@ -145,7 +145,7 @@ class LocalTrainingConfig:
             object.__setattr__(self, "local_steps", self.work.default_steps)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for conflicting options."""
+        """Yield (option name, error message) for each conflict between the local training options."""
         if self.app is None:
             for key in ("run_config", "train_config"):
                 if getattr(self, key):
@@ -243,7 +243,7 @@ class LocalTrainingConfig:
 
     @property
     def uses_built_in_training(self) -> bool:
-        """Whether clients use built-in training, rather than `client.work` or a Flower app."""
+        """Whether clients use fedsim's own training loop, not another method (`client.work`) or a Flower app."""
         return isinstance(self.work, BuiltInTraining) and self.app is None
 
     @property

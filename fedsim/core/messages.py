@@ -71,7 +71,9 @@ class JobAssignment(NamedTuple):
 
 @dataclass(frozen=True)
 class BufferedWork:
-    """The part of a `Task` for buffered asynchronous training, where each client starts from its own model version.
+    """The training jobs that the server sends to a worker in buffered asynchronous training, as in FedBuff.
+
+    It is part of a `Task`. Each job starts from its own version of the global model.
 
     Attributes
     ----------
@@ -130,7 +132,7 @@ class Task:
 
     @property
     def clients_to_train(self) -> Ids:
-        """The ascending ids of all clients that this task may train."""
+        """The ascending ids of all clients that a worker may train when it receives this task from the server."""
         if self.buffered is None:
             return self.clients
         return np.union1d(self.clients, [job.client for job in self.buffered.early_jobs]).astype(np.int64)

@@ -141,11 +141,11 @@ class PersonalMethod:
 
     @property
     def changes_training(self) -> bool:
-        """Whether the method changes the local steps, so that it cannot be combined with custom local training."""
+        """Whether this personalization method changes the local training steps, which rules out custom training."""
         return self.freezes or type(self).train is not PersonalMethod.train
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for invalid or conflicting options."""
+        """Yield (option name, error message) for each invalid or conflicting option of this personalization method."""
         yield from ()
 
     def select_private(self, model: ModelParts) -> Collection[str]:
@@ -153,7 +153,10 @@ class PersonalMethod:
         return ()
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
-        """Return the state vectors of a new client by name, given the run's initial parameters (d,)."""
+        """Return the vectors that a personalization method first stores on a client, such as a personal model.
+
+        The result is keyed by name. The argument is the run's initial model parameters (d,).
+        """
         return {}
 
     def train(self, lane: PersonalLane) -> None:

@@ -36,7 +36,10 @@ _MIX_2 = np.uint64(0x94D049BB133111EB)
 
 
 def derive_key(seed: int, purpose: str, *numbers: int) -> int:
-    """Hash (seed, purpose, numbers) to a 128-bit key, so that different purposes get independent streams."""
+    """Derive a 128-bit random generator key from the run's seed, a name for its use, and numbers such as the round.
+
+    Different values of `purpose` give independent random streams.
+    """
     # The separator appears in no purpose. Without it, ("a", 12) would collide with ("a1", 2).
     text = "\x1f".join([str(seed), purpose, *map(str, numbers)])
     return int.from_bytes(blake2b(text.encode(), digest_size=16).digest(), "little")
@@ -88,7 +91,7 @@ class _PhiloxKey(ISeedSequence):
         self.key = key
 
     def generate_state(self, n_words: int, dtype: Any = np.uint32) -> U64:
-        """Return the key as the two 64-bit words that Philox needs."""
+        """Return the fixed seed as the two 64-bit integers that NumPy's Philox random generator takes as its key."""
         return np.array([self.key & 0xFFFFFFFFFFFFFFFF, self.key >> 64], np.uint64)
 
 
@@ -99,9 +102,10 @@ def _mix_bits(z: U64) -> U64:
 
 
 def draw_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
-    """Return 64 random bits for each element of the broadcast `coordinates` (non-negative integers).
+    """Return 64 reproducible random bits for each index, such as (client, example), by hashing it with `key`.
 
-    `key` comes from `derive_key`. The result at (i, j, ...) depends only on the key and on i, j, ...
+    `key` comes from `derive_key`. `coordinates` are arrays of non-negative integers that broadcast together. The result
+    at (i, j, ...) depends only on the key and on i, j, ...
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
     state: Any
@@ -117,7 +121,10 @@ def draw_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
 
 
 def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
-    """Return a reproducible uniform random number in [0, 1) for each element of the broadcast `coordinates`."""
+    """Return reproducible uniform random numbers in [0, 1), one for each index, such as (client, example).
+
+    `coordinates` are integer index arrays that broadcast together. Each number depends only on `key` and its index.
+    """
     # Keep 53 bits, as many as float64 holds exactly.
     return (draw_bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
@@ -183,9 +190,10 @@ class BernoulliThresholds:
 
     @classmethod
     def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
-        """Convert probabilities in [0, 1] to 32-bit integer thresholds and their fractional remainders.
+        """Convert probabilities to 32-bit integer thresholds, so that Bernoulli draws can compare raw random bits.
 
-        A probability of 1 becomes whole = 2**32 - 1 and rest = 1.
+        Each p in [0, 1] is stored as p * 2**32 = whole + rest. A probability of 1 becomes whole = 2**32 - 1 and rest =
+        1.
         """
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)

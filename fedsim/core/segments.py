@@ -14,8 +14,8 @@ from fedsim.core.layout import Buffers, Layout
 Role = Literal["shared", "private", "frozen"]
 
 
-class _RoleRange(NamedTuple):
-    """A range of adjacent model entries that are all shared, all private or all frozen.
+class _SameRoleParameterRange(NamedTuple):
+    """A slice of the flat model vector whose parameters are all shared, all private to clients, or all frozen.
 
     `whole` is its position in the full model vector. `part` is its position among the entries with the same role.
     """
@@ -74,19 +74,29 @@ class ParameterRoles:
         return frozenset[int]().union(*(self._indices_by_role[role] for role in roles))
 
     def extract(self, whole: Rows, role: Role) -> Rows:
-        """Extract the shared, private or frozen entries from flat vectors of the full model. This may return a view."""
+        """From flat vectors of the full model, select the entries of the tensors with one role. This may return a view.
+
+        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).
+        """
         return _concatenate_slices(
             whole, [span.whole for span in self._ranges_by_role[role] if span.whole.start < whole.shape[-1]]
         )
 
     def extract_buffers(self, buffers: Rows, role: Role) -> Rows:
-        """Extract the shared, private or frozen entries from flat vectors of all buffers. This may return a view."""
+        """From the model's flattened buffers, such as batch norm statistics, select the entries with one role.
+
+        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained). The result
+        may be a view.
+        """
         size = self.full_layout.size
         slices = [span.whole for span in self._ranges_by_role[role] if span.whole.start >= size]
         return _concatenate_slices(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
     def insert(self, whole: Rows, role: Role, part: Rows) -> None:
-        """Write the shared, private or frozen entries `part` into flat vectors of the full model, in place."""
+        """Copy `part` into flat vectors of the full model, in place, at the positions of the tensors with one role.
+
+        The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).
+        """
         for span in self._ranges_by_role[role]:
             if span.whole.start < whole.shape[-1]:
                 whole[..., span.whole] = part[..., span.part]
@@ -97,16 +107,18 @@ class ParameterRoles:
         return {role: [k for k, tensor_role in enumerate(roles) if tensor_role == role] for role in get_args(Role)}
 
     @cached_property
-    def _ranges_by_role(self) -> dict[Role, list[_RoleRange]]:
-        by_role: dict[Role, list[_RoleRange]] = {"shared": [], "private": [], "frozen": []}
+    def _ranges_by_role(self) -> dict[Role, list[_SameRoleParameterRange]]:
+        by_role: dict[Role, list[_SameRoleParameterRange]] = {"shared": [], "private": [], "frozen": []}
         layout, first = self.full_layout, 0
         for name, size in zip(layout.names + layout.buffers.names, layout.sizes + layout.buffers.sizes, strict=True):
             ranges = by_role[self.get_role(name)]
             end = ranges[-1].part.stop if ranges else 0
             # No range spans parameters and buffers, so that vectors without buffers can be split too.
             joins = ranges and ranges[-1].whole.stop == first and first != layout.size
-            before = ranges.pop() if joins else _RoleRange(slice(first, first), slice(end, end))
-            ranges.append(_RoleRange(slice(before.whole.start, first + size), slice(before.part.start, end + size)))
+            before = ranges.pop() if joins else _SameRoleParameterRange(slice(first, first), slice(end, end))
+            ranges.append(
+                _SameRoleParameterRange(slice(before.whole.start, first + size), slice(before.part.start, end + size))
+            )
             first += size
         return by_role
 

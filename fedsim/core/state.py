@@ -40,17 +40,17 @@ class VariableSizeState(ABC):
 
     @abstractmethod
     def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
-        """Return an instance with the same structure as the checkpoint `arrays`, into which they can be restored.
+        """Return a placeholder state with the structure of the checkpoint `arrays`, such as its number of clusters.
 
-        The values of the instance are ignored.
+        Restoring the checkpoint replaces all values of the placeholder.
         """
 
 
-def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
+def _iterate_nested_values(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, RunConstant):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
-        return ((_get_saved_name(f), getattr(value, f.name)) for f in fields(value))
+        return ((_get_checkpoint_field_name(f), getattr(value, f.name)) for f in fields(value))
     if isinstance(value, Mapping):
         return ((str(key), value[key]) for key in sorted(value, key=str))
     if isinstance(value, tuple | list):
@@ -58,7 +58,7 @@ def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
     return None
 
 
-def _get_saved_name(field: Field[Any]) -> str:
+def _get_checkpoint_field_name(field: Field[Any]) -> str:
     name: str = field.metadata.get(SAVED_AS, field.name)
     return name
 
@@ -77,21 +77,22 @@ def flatten_state(state: Any, prefix: str = "") -> Arrays:
     ------
     UnsavableError : two values have the same dotted name, as in {"a": {"b": 1}, "a.b": 2}.
     """
-    children = _iterate_children(state)
+    children = _iterate_nested_values(state)
     if children is not None:
         arrays: Arrays = {}
         for name, child in children:
             parts = flatten_state(child, _join_dotted_name(prefix, name))
             if duplicates := arrays.keys() & parts.keys():
                 raise UnsavableError(
-                    f"two different values in the state have the same name, {min(duplicates)}; rename one of them"
+                    f"two values in the state of a strategy or plugin would be checkpointed under the same name, "
+                    f"{min(duplicates)}; rename one of them"
                 )
             arrays |= parts
         return arrays
-    return {} if state is None else {prefix: np.asarray(str(state) if _is_big_integer(state) else state)}
+    return {} if state is None else {prefix: np.asarray(str(state) if _exceeds_64_bit_integer(state) else state)}
 
 
-def _is_big_integer(value: Any) -> bool:
+def _exceeds_64_bit_integer(value: Any) -> bool:
     """Return whether a value is an integer that does not fit in 64 bits."""
     return type(value) is int and not -(2**63) <= value < 2**64
 
@@ -104,35 +105,48 @@ def pack_state(state: Any) -> Arrays:
     UnsavableError : the state contains something other than numbers, strings, arrays and None, nested in dataclasses,
         mappings and sequences.
     """
-    outline = json.dumps(_build_outline(state, ""), separators=(",", ":"))
+    outline = json.dumps(_describe_state_structure(state, ""), separators=(",", ":"))
     return flatten_state(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
 
 
-def _build_outline(value: Any, prefix: str) -> Any:
-    """Describe a value's structure for JSON: a type name, or a type name and the outlines of its children."""
+def _describe_state_structure(value: Any, prefix: str) -> Any:
+    """Describe the nested structure of a checkpointed state as JSON, so that it can be rebuilt from flat arrays.
+
+    A leaf is described by its type name, and a container by its type name and the descriptions of its children.
+    """
     if value is None:
         return "none"
     if isinstance(value, RunConstant):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
         parts = {
-            name: _build_outline(part, _join_dotted_name(prefix, name)) for name, part in _iterate_children(value) or ()
+            name: _describe_state_structure(part, _join_dotted_name(prefix, name))
+            for name, part in _iterate_nested_values(value) or ()
         }
         return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
         return [
             "mapping",
             [
-                [_convert_key(key, prefix), _build_outline(value[key], _join_dotted_name(prefix, str(key)))]
+                [
+                    _convert_dict_key_for_json(key, prefix),
+                    _describe_state_structure(value[key], _join_dotted_name(prefix, str(key))),
+                ]
                 for key in value
             ],
         ]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_build_outline(part, _join_dotted_name(prefix, str(index))) for index, part in enumerate(value)]]
+        return [
+            kind,
+            [
+                _describe_state_structure(part, _join_dotted_name(prefix, str(index)))
+                for index, part in enumerate(value)
+            ],
+        ]
     # isinstance would also match np.float64, and restoring that as a Python float would change the dtype of sums.
     if type(value) in PLAIN:
-        return "digits" if _is_big_integer(value) else "plain"
+        return "digits" if _exceeds_64_bit_integer(value) else "plain"
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return "array" if isinstance(value, np.ndarray) else "number"
     detail = " of objects" if isinstance(value, np.ndarray) else ""
@@ -142,13 +156,14 @@ def _build_outline(value: Any, prefix: str) -> Any:
     )
 
 
-def _convert_key(key: Any, prefix: str) -> str | int:
+def _convert_dict_key_for_json(key: Any, prefix: str) -> str | int:
     if isinstance(key, str):
         return key
     if isinstance(key, int | np.integer):
         return int(key)
     raise UnsavableError(
-        f"{prefix or 'the state'} has a key of type {type(key).__name__}; keys must be strings or integers"
+        f"{prefix or 'the state'} has a key of type {type(key).__name__}; keys must be strings or integers "
+        "to be saved in a checkpoint"
     )
 
 
@@ -166,12 +181,14 @@ def restore_state(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: 
     >>> restore_state({"n": 0}, flatten_state({"n": 7}))
     {'n': 7}
     """
-    outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _build_outline(template, "")
-    restored: T = _restore_value(template, outline, arrays, "", cache(partial(_find_dataclass, tuple(modules))))
+    outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _describe_state_structure(template, "")
+    restored: T = _restore_state_value(
+        template, outline, arrays, "", cache(partial(_find_checkpoint_dataclass, tuple(modules)))
+    )
     return restored
 
 
-def _restore_value(
+def _restore_state_value(
     template: Any,
     outline: Any,
     arrays: Mapping[str, npt.NDArray[Any]],
@@ -179,14 +196,14 @@ def _restore_value(
     find: Callable[[str, frozenset[str]], Any],
 ) -> Any:
     def restore_child(child_template: Any, part: Any, name: object) -> Any:
-        return _restore_value(child_template, part, arrays, _join_dotted_name(prefix, str(name)), find)
+        return _restore_state_value(child_template, part, arrays, _join_dotted_name(prefix, str(name)), find)
 
     if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""
         template = template.build_template(
             {n.removeprefix(head): array for n, array in arrays.items() if n.startswith(head)}
         )
-        outline = outline if OUTLINE in arrays else _build_outline(template, prefix)
+        outline = outline if OUTLINE in arrays else _describe_state_structure(template, prefix)
     kind: str = outline if isinstance(outline, str) else outline[0]
     parts: Any = () if isinstance(outline, str) else outline[1]
     if kind in ("none", "constant"):
@@ -195,9 +212,11 @@ def _restore_value(
         # Release 0.2 stored a module before the class name. It is ignored.
         template_or_class: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
         values = {
-            f.name: restore_child(getattr(template, f.name, None), parts[_get_saved_name(f)], _get_saved_name(f))
+            f.name: restore_child(
+                getattr(template, f.name, None), parts[_get_checkpoint_field_name(f)], _get_checkpoint_field_name(f)
+            )
             for f in fields(template_or_class)
-            if _get_saved_name(f) in parts or not _has_default(f)
+            if _get_checkpoint_field_name(f) in parts or not _has_field_default(f)
         }
         return replace(template, **values) if template is template_or_class else template_or_class(**values)
     if kind == "mapping":
@@ -217,18 +236,18 @@ def _restore_value(
     return stored.item() if kind == "plain" else stored[()]
 
 
-def _has_default(field: Field[Any]) -> bool:
+def _has_field_default(field: Field[Any]) -> bool:
     return field.default is not MISSING or field.default_factory is not MISSING
 
 
-def _find_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str]) -> Any:
+def _find_checkpoint_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str]) -> Any:
     """Find the dataclass that a checkpoint refers to, by its name or, if it was renamed, by its field names."""
 
     def has_stored_fields(candidate: Any) -> bool:
         if not (isinstance(candidate, type) and is_dataclass(candidate)):
             return False
-        required = {_get_saved_name(f) for f in fields(candidate) if not _has_default(f)}
-        return required <= stored <= {_get_saved_name(f) for f in fields(candidate)}
+        required = {_get_checkpoint_field_name(f) for f in fields(candidate) if not _has_field_default(f)}
+        return required <= stored <= {_get_checkpoint_field_name(f) for f in fields(candidate)}
 
     loaded = [*sys.modules][::-1]  # Newest first, since an edited plugin is loaded again under another name.
     fedsim_modules = [module for module in loaded if module.startswith("fedsim.")]

@@ -52,7 +52,7 @@ _Rows = npt.NDArray[Any]
 
 @dataclass(frozen=True)
 class BatchContribution:
-    """The updates and stored vectors of a batch of C clients, ready to be added to the sums that a rule requested.
+    """The updates and stored vectors of a batch of C clients, ready to be added to the sums that the server needs.
 
     Attributes
     ----------
@@ -71,26 +71,34 @@ class BatchContribution:
     clients: _Ids
 
 
-class _Request:
-    """Base class of the requests that a rule makes in `ask`. By default, the result is a sum over the clients."""
+class _AggregationRequest:
+    """Base class of an aggregation rule's requests for client results, such as a weighted sum of the updates.
+
+    A rule returns its requests from `ask`. By default, the result of a request is a sum over the clients.
+    """
 
     of: str
 
     def get_result_length(self, size: int, buffers: int = 0) -> int:
-        """Return the length of the requested vector, given the model's numbers of parameters and buffer entries."""
+        """Return the length of the vector that a strategy requested from the clients, such as the sum of updates.
+
+        `size` is the model's number of parameters, and `buffers` its number of buffer entries.
+        """
         return buffers if self.of == BUFFERS else size
 
     def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
-        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,).
+        """Return a copy of this sum request in which each client's stored update is scaled by `factors` (N,).
 
-        `clients` holds the ids of the round's participants. A request that reads no stored update is returned as it is.
+        The factors adapt updates from earlier rounds to the current learning rate. `clients` holds the ids of the
+        round's participants. A request that reads no stored update is returned as it is.
         """
         return self
 
     def get_uniform_weight(self, *, coarse: bool) -> float | None:
-        """Return the nonzero weight that this sum gives to every participant's update, if all weights are equal.
+        """Return the common weight if this request is an equally weighted sum of the participants' updates.
 
-        Return None for any other request. `coarse` is True if stored updates have less precision than float32.
+        The server can then derive the plain sum without requesting it. Return None for a weight of 0 and for any other
+        request. `coarse` is True if stored updates have less precision than float32.
         """
         return None
 
@@ -106,27 +114,33 @@ class _Request:
         return total
 
 
-class _PerClientRequest(_Request):
-    """Base class of requests whose result has one row per client. In a reply, each row starts with its client's id."""
+class _PerClientResultRequest(_AggregationRequest):
+    """Base class of a strategy's requests for one result per client, such as its update, instead of a sum.
+
+    The result is an array with one row per client. In a worker's reply, each row starts with its client's id.
+    """
 
     def build_node_reply(self, total: Total, size: int, buffers: int = 0) -> Vector:
-        """Concatenate the per-client rows that a node (a group of clients) has collected into its reply."""
+        """Build the reply of a node (a group of clients) by stacking its clients' results, such as their updates."""
         return np.concatenate(total or [np.zeros((0, 1 + self.get_result_length(size, buffers)))])
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Merge the per-client rows of all replies, sort them by client id, and drop the id column."""
+        """Merge the per-client results, such as updates, from all workers into one array, sorted by client id.
+
+        The workers send the client id in the first column, which is dropped.
+        """
         rows = sorted((row for reply in replies for row in reply), key=lambda row: row[0])
         return np.stack([row[1:] for row in rows]) if rows else np.zeros((0, self.get_result_length(size, buffers)))
 
     @staticmethod
-    def _append_rows(total: Total, clients: _Ids, rows: _Rows) -> Total:
+    def _append_client_results(total: Total, clients: _Ids, rows: _Rows) -> Total:
         block = np.empty((len(clients), 1 + rows.shape[1]))
         block[:, 0], block[:, 1:] = clients, rows
         return [*(total or ()), block]
 
 
 @dataclass(frozen=True)
-class LinearSum(_Request):
+class LinearSum(_AggregationRequest):
     """A request for a weighted sum of the participants' new updates and, optionally, of their stored updates.
 
     The result is the vector sum_i (fresh_i delta_i + stale_i h_i) over the participants, in ascending order of ids.
@@ -162,42 +176,51 @@ class LinearSum(_Request):
 
     @property
     def cohort_memory_name(self) -> str | None:
-        """The name of the stored vector that the sum reads for the round's participants, or None."""
+        """The name of the vector that each participant must load from storage for this weighted sum, or None.
+
+        For example, it is `delta` if the sum includes the participants' previous updates.
+        """
         return self.of if self.stale is not None and self.over == "cohort" else None
 
     @property
     def uploaded_vector(self) -> str | None:
-        """The name of the vector that clients upload for this sum, or None if it needs no upload of its own."""
+        """The name of the vector that clients upload for this weighted sum, such as `delta` for their update.
+
+        It is None if the vector needs no separate upload.
+        """
         return None if self.of.startswith(UNSENT_PREFIX) else self.of
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The coefficients of the new updates, followed by those of the stored updates if the sum has any."""
+        """The per-client weights of this sum: one array for the new updates, and one for stored updates if used."""
         return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The request's fields other than its coefficients, as JSON values for sending it to a worker."""
+        """The options of this weighted-sum request as JSON values for a worker. The weights are sent separately."""
         return [self.stale is not None, self.stored, self.of, self.over]
 
     def to_float64(self) -> LinearSum:
-        """Return a copy of the request whose coefficients are float64 arrays, even if they were integers or lists."""
+        """Return a copy of this weighted-sum request with its per-client coefficients as float64 arrays."""
         stale = None if self.stale is None else np.asarray(self.stale, np.float64)
         return LinearSum(np.asarray(self.fresh, np.float64), stale, self.stored, self.of, self.over)
 
     def select_clients(self, places: npt.NDArray[Any]) -> LinearSum:
-        """Return a copy of the request that keeps only the coefficients of the clients at the given positions."""
+        """Restrict this weighted sum of client updates to the clients at positions `places`, and return the copy."""
         stale = None if self.stale is None else self.stale[places]
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
     def rescale_stored(self, factors: Vector, clients: _Ids) -> LinearSum:
-        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
+        """Return a copy of this sum request in which each client's stored update is scaled by `factors` (N,).
+
+        The factors adapt updates from earlier rounds to the current learning rate.
+        """
         if self.stale is None or self.of != DELTA:  # Only updates scale with the learning rate; controls do not.
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
     def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
-        """Return whether another request gives the same sum, so that the sum needs to be computed only once.
+        """Return whether `other` requests the same weighted sum of client updates, so it is computed only once.
 
         `coarse` is True if stored updates have less precision than float32.
         """
@@ -223,7 +246,10 @@ class LinearSum(_Request):
         )
 
     def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
-        """Add the weighted vectors of a batch of clients to a running sum, in place. A sum of None counts as zero."""
+        """Add the weighted updates (or other vectors) of a batch of clients to the running sum `total`, in place.
+
+        A `total` of None counts as zero.
+        """
         positions = terms.positions[self.over]
         total = add_rows(
             total, self.fresh[positions], terms.get_rounded(self.of) if self.stored else terms.vectors[self.of]
@@ -234,14 +260,14 @@ class LinearSum(_Request):
         return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
     def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
-        """Add the weighted stored vectors of absent clients to a running sum.
+        """Add the weighted stored vectors, such as last updates, of this round's absent clients to a running sum.
 
         `rows` holds the vectors, and `places` the indices of their coefficients.
         """
         return total if self.stale is None else add_rows(total, self.stale[places], rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the whole sum directly, without splitting it into batches or across workers.
+        """Compute this weighted sum of client vectors in one step, without splitting it over batches or workers.
 
         `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
         """
@@ -261,7 +287,7 @@ class LinearSum(_Request):
 
 
 @dataclass(frozen=True)
-class _InnerProducts(_Request):
+class _InnerProductRequest(_AggregationRequest):
     """Base class of requests for weighted inner products between each client's new update and its stored update."""
 
     weights: Vector
@@ -279,12 +305,12 @@ class _InnerProducts(_Request):
 
     @property
     def cohort_memory_name(self) -> str | None:
-        """The name of the stored vector that the inner products read (`delta`), or None if they read none."""
+        """`delta` if participants must load their previous update to compute these inner products, and else None."""
         return DELTA if self.reads_stored_updates else None
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The per-client weights of the inner products, as a tuple with one array."""
+        """The weight of each client's inner product, such as its squared update norm, as a tuple with one array."""
         return (self.weights,)
 
     def get_result_length(self, size: int, buffers: int = 0) -> int:
@@ -292,26 +318,31 @@ class _InnerProducts(_Request):
         return 1
 
     def to_float64(self) -> Self:
-        """Return a copy of the request whose weights are a float64 array."""
+        """Return a copy of this inner-product request with its per-client weights as a float64 array."""
         return replace(self, weights=np.asarray(self.weights, np.float64))
 
     def select_clients(self, places: npt.NDArray[Any]) -> Self:
-        """Return a copy of the request that keeps only the weights of the participants at the given positions."""
+        """Restrict this inner-product request to the participants at positions `places`, and return the copy."""
         return replace(self, weights=self.weights[places])
 
     def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
-        """Return a copy of the request that multiplies each client's stored update by its entry of `factors` (N,)."""
+        """Return a copy of this inner-product request in which stored updates are scaled by `factors` (N,).
+
+        There is one factor per client. It adapts the client's previous update to the current learning rate.
+        """
         power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
     def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
-        """Return whether another request asks for the same inner products with the same weights."""
+        """Return whether `other` requests the same weighted inner products of client updates as this request."""
         if not isinstance(other, type(self)) or {self.one, self.other} != {other.one, other.other}:
             return False
         return np.array_equal(self.weights, other.weights)
 
-    def _compute_batch_products(self, batch: BatchContribution) -> tuple[_Ids, Vector]:
-        """Compute the requested inner product for each client in a batch. Return (batch positions, products).
+    def _compute_batch_inner_products(self, batch: BatchContribution) -> tuple[_Ids, Vector]:
+        """Compute an inner product of updates, such as <new update, stored update>, for each client in a batch.
+
+        The result is (positions in the batch, products).
 
         If the product uses the stored update, clients that have none are left out.
         """
@@ -323,14 +354,16 @@ class _InnerProducts(_Request):
         left, right = (stored if name == "h" else deltas for name in (self.one, self.other))
         return positions, np.einsum("ij,ij->i", left, right, dtype=np.float64)
 
-    def _compute_products(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+    def _compute_inner_products(
+        self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]
+    ) -> Vector:
         left, right = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
         products: Vector = (left * right).sum(axis=1)
         return products
 
 
 @dataclass(frozen=True)
-class Dot(_InnerProducts):
+class Dot(_InnerProductRequest):
     """A request for a weighted sum of inner products of client vectors, such as the sum of squared update norms.
 
     The result is sum_i weights_i <one_i, other_i> over the round's participants, as a vector of length 1.
@@ -349,12 +382,18 @@ class Dot(_InnerProducts):
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The names of the two vectors in the inner product, as JSON values for sending the request to a worker."""
+        """The two operands of this inner-product request, as JSON values to send to a worker.
+
+        Each is `delta` for a client's new update, or `h` for its stored update.
+        """
         return [self.one, self.other]
 
     def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
-        """Add the weighted inner products of a batch of clients to a running sum, and return that sum."""
-        positions, products = self._compute_batch_products(terms)
+        """Add each client's weighted inner product, such as its squared update norm, to the running sum `total`.
+
+        `terms` holds the vectors of one batch of clients. The new sum is returned.
+        """
+        positions, products = self._compute_batch_inner_products(terms)
         weights = self.weights[terms.positions["cohort"][positions]]
         total = np.zeros(1) if total is None else total
         # Add one client at a time, so that the rounding does not depend on the size of the batches.
@@ -363,15 +402,15 @@ class Dot(_InnerProducts):
         return total
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the sum of inner products directly, without splitting it into batches or across workers.
+        """Compute the weighted sum of the clients' inner products, such as squared update norms, in one step.
 
         `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
         """
-        return np.array([self.weights @ self._compute_products(clients, vectors, memories)])
+        return np.array([self.weights @ self._compute_inner_products(clients, vectors, memories)])
 
 
 @dataclass(frozen=True)
-class ClientRows(_PerClientRequest):
+class ClientRows(_PerClientResultRequest):
     """A request for the individual updates of clients, as an array with one row per client.
 
     The rows belong to the selected clients that replied, in ascending order of ids. By default these are the
@@ -404,40 +443,52 @@ class ClientRows(_PerClientRequest):
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The mask of the selected clients as float64 ones and zeros, or an empty tuple if all are selected."""
+        """Which participants must send their individual update: a tuple with one float64 mask of ones and zeros.
+
+        The tuple is empty if all participants must send it.
+        """
         return () if self.selected is None else (np.asarray(self.selected, np.float64),)
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The request's fields other than its client mask, as JSON values for sending it to a worker."""
+        """The options of this request for individual client updates, as JSON values to send to a worker.
+
+        The mask of the selected clients is sent separately.
+        """
         return ["rows", self.selected is not None, self.of]
 
     def to_float64(self) -> ClientRows:
-        """Return a copy of the request whose mask of selected clients is a float64 array."""
+        """Return a copy of this request for individual client updates, with its client mask as a float64 array."""
         return self if self.selected is None else ClientRows(self.coefficients[0], self.of)
 
     def select_clients(self, places: npt.NDArray[Any]) -> ClientRows:
-        """Return a copy of the request that covers only the participants at the given positions."""
+        """Restrict this request for individual client updates to the participants at positions `places`."""
         return self if self.selected is None else ClientRows(self.selected[places], self.of)
 
     def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
-        """Return whether another request asks for the same vector of the same clients."""
+        """Return whether `other` requests the same individual vectors, such as updates, from the same clients."""
         if not isinstance(other, ClientRows) or self.serialized_fields != other.serialized_fields:
             return False
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
     def add_batch(self, total: Total, terms: BatchContribution) -> Total:
-        """Append the vectors of a batch's selected clients to the rows collected so far."""
+        """Append the individual updates that the server requested from a batch of clients to the list `total`.
+
+        Each selected client adds one row, which holds its update or the other vector that `of` names.
+        """
         positions = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.positions["cohort"]])
-        return self._append_rows(total, terms.clients[positions], terms.vectors[self.of][positions])
+        return self._append_client_results(total, terms.clients[positions], terms.vectors[self.of][positions])
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Return the rows of the selected clients, given the `vectors` (|S|, d) of all participants."""
+        """Return the individual updates (or other vectors) that the server requested, one row per selected client.
+
+        `vectors` holds the vectors (|S|, d) of all participants, by name.
+        """
         return vectors[self.of][np.arange(len(clients)) if self.selected is None else np.flatnonzero(self.selected)]
 
 
 @dataclass(frozen=True)
-class ClientDots(_PerClientRequest, _InnerProducts):
+class ClientDots(_PerClientResultRequest, _InnerProductRequest):
     """A request for one weighted inner product per client, such as the squared norm of each client's update.
 
     The result has one row with one number for each client in the `cohort.clients` that `step` receives.
@@ -456,26 +507,29 @@ class ClientDots(_PerClientRequest, _InnerProducts):
 
     @property
     def serialized_fields(self) -> list[Any]:
-        """The request's type and the names of its two vectors, as JSON values for sending it to a worker."""
+        """The type and the two operands of this request for per-client inner products, as JSON values for a worker."""
         return ["dots", self.one, self.other]
 
     def add_batch(self, total: Total, terms: BatchContribution) -> Total:
-        """Append one weighted inner product for each client of a batch to the rows collected so far."""
-        positions, products = self._compute_batch_products(terms)
+        """Append each client's weighted inner product, such as its squared update norm, to the list `total`.
+
+        `terms` holds the vectors of one batch of clients.
+        """
+        positions, products = self._compute_batch_inner_products(terms)
         rows = np.zeros((len(terms.clients), 1))
         rows[positions, 0] = self.weights[terms.positions["cohort"][positions]] * np.asarray(products)
-        return self._append_rows(total, terms.clients, rows)
+        return self._append_client_results(total, terms.clients, rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute each participant's inner product directly, without splitting the clients into batches.
+        """Compute each participant's weighted inner product, such as its squared update norm, in one step.
 
         `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
         """
-        return (self.weights * self._compute_products(clients, vectors, memories))[:, None]
+        return (self.weights * self._compute_inner_products(clients, vectors, memories))[:, None]
 
 
 @dataclass(frozen=True)
-class StoredRows(_PerClientRequest):
+class StoredRows(_PerClientResultRequest):
     """A request for the update that each client had stored before this round, with one row per client.
 
     The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
@@ -491,24 +545,27 @@ class StoredRows(_PerClientRequest):
 
     @staticmethod
     def split_result(result: Vector) -> tuple[_Ids, Vector]:
-        """Split the server's combined result into the ascending client ids (k,) and their stored updates (k, d)."""
+        """Split an array of rows (client id, stored update) into the ascending ids (k,) and the updates (k, d)."""
         return result[:, 0].astype(np.int64), result[:, 1:]
 
     def select_clients(self, places: npt.NDArray[Any]) -> StoredRows:
-        """Return the request unchanged, because it has no per-client coefficients to select from."""
+        """Return this request for all clients' stored updates unchanged, because it is the same for every worker.
+
+        Other requests have per-client coefficients, which this method restricts to the clients of one node.
+        """
         return self
 
     def add_batch(self, total: Total, terms: BatchContribution) -> Total:
-        """Append the stored updates of a batch of participants to the rows collected so far."""
+        """Append the previous updates of a batch of participants to `total`, the list that goes to the server."""
         positions, rows = terms.memories[DELTA]
         return self.add_absent_clients(total, terms.clients[positions], positions, rows)
 
     def add_absent_clients(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
-        """Append the stored updates `rows` of absent clients to the rows collected so far."""
-        return self._append_rows(total, clients, rows)
+        """Append the last updates `rows` of this round's absent clients to `total`, the list for the server."""
+        return self._append_client_results(total, clients, rows)
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
-        """Merge the stored updates of all replies and sort them by client id, which stays in the first column."""
+        """Merge the clients' stored updates from all workers into one array of rows (client id, update), by id."""
         rows = self.build_node_reply([*replies], size)
         return rows[np.argsort(rows[:, 0])]
 
@@ -520,7 +577,9 @@ NodeRequest = SumRequest | StoredRows
 
 
 def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:
-    """Rebuild a sum request on a worker from its serialized fields and an iterator over its coefficient arrays.
+    """Rebuild, on a worker, the server's request for a sum of client updates from its serialized form.
+
+    `options` holds the request's `serialized_fields`, and `coefficients` yields its arrays of per-client weights.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
     >>> restore_request(request.serialized_fields, iter(request.coefficients)).is_equivalent(request, coarse=True)
@@ -555,7 +614,10 @@ def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
 
 
 def create_zero_sums(asked: Mapping[str, SumRequest], size: int, buffers: int = 0) -> dict[str, Vector]:
-    """Return the result of each sum request for a round without participants: zeros, or an array without rows."""
+    """Return the requested sums of client updates for a round without participants, which are all zero.
+
+    A request for one row per client gets an array without rows.
+    """
     return {name: request.combine_replies([], size, buffers) for name, request in asked.items()}
 
 
@@ -566,7 +628,7 @@ CORRECTION_PREFIX = "correction:"
 
 @dataclass(frozen=True)
 class SumPlan:
-    """The sums that the server requests from the nodes (groups of clients) in one round, without duplicates.
+    """The weighted sums of client updates that the server requests from the workers in a round, without duplicates.
 
     Attributes
     ----------
@@ -581,7 +643,7 @@ class SumPlan:
     cohort_sum: tuple[str, float] | None
 
     def split_by_requester(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
-        """Split a round's sums into those that the aggregation rule requested and those of its drift correction."""
+        """Split a round's sums of client vectors in two: for the aggregation rule, and for the drift correction."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
         for name, source in self.answered_by.items():
@@ -602,7 +664,9 @@ class SumPlan:
 
 
 def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: bool, needs_cohort_sum: bool) -> SumPlan:
-    """Remove duplicates from a strategy's sum requests, and return the plan for a round with `size` participants.
+    """Decide which sums of client updates the workers compute in a round, so that equal sums are computed once.
+
+    `requests` holds the strategy's requests by name, and `size` is the number of participants.
 
     Parameters
     ----------
@@ -643,7 +707,7 @@ def group_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False)
 
 
 def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) -> NodeRequest:
-    """Return the part of a sum request that concerns one node, the group of clients that a worker trains.
+    """Restrict the server's request for a sum of client updates to the clients of one node (a group of clients).
 
     `places` are the positions of the node's participants in the cohort, and `everyone` holds all its client ids.
     """
@@ -658,7 +722,10 @@ def combine_node_replies(parts: Sequence[Sums], asked: Mapping[str, NodeRequest]
 
 
 def join_partial_replies(reply: Vector, later: Vector) -> Vector:
-    """Join two replies to one request for different clients of a node: add sums, and concatenate per-client rows."""
+    """Combine the results of two disjoint sets of clients for one server request, such as a sum of updates.
+
+    Sums (1-D arrays) are added, and per-client results (2-D arrays) are concatenated.
+    """
     return reply + later if reply.ndim == 1 else np.concatenate([reply, later])
 
 
@@ -677,7 +744,7 @@ def add_statistics(one: Statistics, other: Statistics) -> dict[str, float]:
 
 
 def sum_statistics_exactly(parts: Iterable[Statistics]) -> dict[str, float]:
-    """Add many statistics with correct rounding, so that the result does not depend on their order.
+    """Add up mappings of training statistics, such as losses, with exact rounding so that their order is irrelevant.
 
     >>> sum_statistics_exactly([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
     {'x': 1.0}

@@ -71,7 +71,7 @@ class LocalTrainingResult:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingMethod:
-    """Base class of the configs for `client.work`, the local training method."""
+    """Base class of the configs that select how clients train locally, under the scenario key `client.work`."""
 
     name: str
 
@@ -92,7 +92,10 @@ class TrainingMethod:
         return None
 
     def count_scalars(self, client: Any) -> int | None:
-        """Return how many numbers a client uploads instead of a full update, or None if not known in advance."""
+        """Return how many scalars a client uploads if this training method sends scalars instead of a model update.
+
+        Return None if the number is not known in advance.
+        """
         return None
 
     def find_problems_in(self, client: Any) -> Iterator[tuple[str, str]]:

@@ -80,10 +80,10 @@ class Clustered(ClusterRule):
     """The rule that updates each cluster's model."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Require `distance` or `clusters`, and reject a schedule by local step."""
+        """Check the clustering options: `distance` or `clusters` must be set, and `step_schedule` must count rounds."""
         yield from super().find_problems()
         if self.distance is None and self.clusters is None:
-            yield "", "set distance, clusters, or both, to say where the cluster tree is cut"
+            yield "", "set distance, clusters, or both, to decide how many clusters of clients are formed"
         if self.step_schedule is not None and self.step_schedule.by == "step":
             yield (
                 "step_schedule.by",
@@ -107,7 +107,10 @@ class Clustered(ClusterRule):
         return ClusterTree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
     def build_query(self, state: ClusterTree, cohort: Cohort) -> ClientQuery | None:
-        """Request an update from every client in the first round after the single-model phase, to cluster them."""
+        """Request an update from every client, to cluster the clients by the similarity of their updates.
+
+        This happens once, after the first `after` rounds in which all clients train a single model.
+        """
         return ClientQuery("deltas") if cohort.round == self.after + 1 else None
 
     def assign_clients(

@@ -52,11 +52,11 @@ class IFCA(ClusterRule):
         return self.clusters
 
     def start(self, population: Population) -> Ids:
-        """Assign all clients to the first model."""
+        """Return IFCA's initial state, in which all clients are assigned to the first cluster's model."""
         return np.zeros(population.num_clients, np.int64)
 
     def build_query(self, state: Ids, cohort: Cohort) -> ClientQuery | None:
-        """Request each participant's loss under every model."""
+        """Request each participant's loss under every cluster's model, so that IFCA can assign it the best one."""
         return ClientQuery("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
 
     def assign_clients(

@@ -39,7 +39,7 @@ from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compu
 
 @dataclass(frozen=True)
 class AmplifiedScaffoldState:
-    """The server's state of Amplified SCAFFOLD within one period.
+    """Amplified SCAFFOLD's server state. A period is the fixed number of rounds between control variate updates.
 
     Attributes
     ----------
@@ -58,7 +58,9 @@ class AmplifiedScaffoldState:
 
 @dataclass(frozen=True, kw_only=True)
 class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
-    """SCAFFOLD with control variates that are refreshed once per period, and amplified updates (Crawshaw & Liu 2024).
+    """Amplified SCAFFOLD: a variant of SCAFFOLD for periodic client participation (Crawshaw & Liu 2024).
+
+    Once every `period` rounds, it refreshes the control variates and scales the update of these rounds by `factor`.
 
     >>> rule = AmplifiedScaffold(period=2, factor=3.0)
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -84,11 +86,14 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         yield from check_optimizer_is_sgd(setting, self.name)
 
     def converges_to_optimum(self) -> bool:
-        """Return True for a positive factor: like SCAFFOLD, the method then converges to the optimum on quadratics."""
+        """Return whether Amplified SCAFFOLD reaches the exact optimum of quadratic problems: true if `factor` > 0."""
         return self.factor > 0.0
 
     def _get_control_variates(self, lane: HookInputs) -> Rows:
-        """Return the clients' control variates, which are refreshed at their first participation in a period."""
+        """Return the control variates that the clients use in this round of Amplified SCAFFOLD.
+
+        A client switches to its new control variate when it first takes part in each period of `period` rounds.
+        """
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.per_client["visits"][:, None] == 0, lane.stored["next"], lane.stored["control"])
 
@@ -97,7 +102,10 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         return TrainingAdjustments(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        """Store each client's control variate, and the running mean of its uncorrected gradients in this period."""
+        """Store each client's control variate, and its mean gradient in the current period of `period` rounds.
+
+        The mean excludes the drift correction. It becomes the client's control variate in a later period.
+        """
         control, before = self._get_control_variates(lane), lane.stored["next"]
         raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
@@ -106,12 +114,15 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         return {"control": control, "next": np.where(share == 1.0, raw, before + share * (raw - before))}
 
     def start(self, params: Parameters, population: Population) -> AmplifiedScaffoldState:
-        """Start with the server's control variate c = 0, at the first round of a period."""
+        """Return Amplified SCAFFOLD's initial server state, in which the server's control variate is zero."""
         zero = np.zeros(len(params))
         return AmplifiedScaffoldState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
     def get_stored_vector_means(self, state: AmplifiedScaffoldState) -> dict[str, Vector]:
-        """Return the server's control variate for the next period: the mean of the clients' running mean gradients."""
+        """Return the server's next control variate, the weighted mean of the mean gradients that clients store.
+
+        It takes effect when the next period of `period` rounds begins.
+        """
         return {"next": state.next_mean}
 
     def update_after_reclustering(
@@ -125,11 +136,14 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         )
 
     def build_instructions(self, state: AmplifiedScaffoldState, cohort: Cohort) -> ClientInstructions:
-        """Send the server's control variate, and each client's number of participations in this period."""
+        """Send the server's control variate, and how often each client took part in this period of `period` rounds."""
         return ClientInstructions({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
     def ask(self, state: AmplifiedScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the changes in the participants' control variates for the next period."""
+        """Request the weighted sum of the changes in the participants' next control variates.
+
+        Amplified SCAFFOLD accumulates these during a period of `period` rounds, and uses them in the following period.
+        """
         weights = state.population.weights[cohort.clients]
         # c must be the mean of the memories as they are stored, after rounding.
         return {"gain": LinearSum(weights, -weights, stored=True, of="next")}
@@ -137,7 +151,10 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
     def step(
         self, state: AmplifiedScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[AmplifiedScaffoldState, Vector | None]:
-        """At the end of a period, amplify the period's total update and refresh the server's control variate."""
+        """Every `period` rounds, scale the total update of these rounds by `factor`, as Amplified SCAFFOLD does.
+
+        The server's control variate is refreshed at the same time. In other rounds, the update is returned unchanged.
+        """
         visits, next_mean = state.visits.copy(), state.next_mean + sums["gain"]
         visits[cohort.clients] += 1
         period_update = (

@@ -75,9 +75,10 @@ class FedADMM(Correction[FedAdmmState]):
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
     def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
-        """Return each client's previous vectors, so that compression applies only to their change.
+        """Return each client's previously stored FedADMM vectors, so that only their change is compressed.
 
-        For a client that has not participated yet, the global model serves as its previous augmented model.
+        The vectors are the dual variable and the augmented model (local model + dual variable / rho). For a client that
+        has not participated yet, the global model serves as its previous augmented model.
         """
         return {**lane.stored, "augmented": np.where(lane.has_stored[:, None], lane.stored["augmented"], lane.params)}
 
@@ -90,14 +91,17 @@ class FedADMM(Correction[FedAdmmState]):
         return ClientInstructions(proximal_mu=self.rho)
 
     def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sums of the changes in the clients' augmented models, and of their plain updates."""
+        """Request two weighted sums over the participants: their updates, and the changes in their augmented models.
+
+        In FedADMM, a client's augmented model is its local model + its dual variable / rho.
+        """
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
 
     def step(
         self, state: FedAdmmState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[FedAdmmState, Vector | None]:
-        """Adjust the aggregated update, so that it averages the changes in the clients' augmented models."""
+        """Turn the aggregated update into FedADMM's: the mean change of (local model + dual variable / rho)."""
         if len(cohort) == 0:  # the total weight would be 0
             return state, update
         weights, new = state.population.weights[cohort.clients], ~state.seen[cohort.clients]

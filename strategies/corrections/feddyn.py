@@ -64,7 +64,7 @@ class FedDyn(Correction[FedDynState]):
     """The strength of the proximal and linear terms; 0 turns the correction off."""
 
     def converges_to_optimum(self) -> bool:
-        """Return True for alpha > 0: the method then converges to the optimum on quadratics."""
+        """Return whether FedDyn reaches the exact optimum of quadratic problems: true if `alpha` > 0."""
         return self.alpha > 0.0
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:

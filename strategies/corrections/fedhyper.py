@@ -82,13 +82,16 @@ class FedHyper(Correction[ClientLrState]):
     """The per-step scheduler: fedsim's additive variant, or the multiplicative rule of the authors' code."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject options of the per-step scheduler if that scheduler is off."""
+        """Reject the options for adapting the learning rate after each local step, if `form` disables that."""
         for key, given in (("epsilon", self.epsilon is not None), ("step_rule", self.step_rule != "additive")):
             if given and self.form == "sl":
-                yield key, "only applies to the per-step scheduler; set form: cl or form: both"
+                yield key, "only applies if the learning rate adapts at each local step; set form: cl or form: both"
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Reject `memory.of: gradient`, because its rescaling of stored updates ignores FedHyper's learning rate."""
+        """Reject rescaling stored updates by the learning rate (`memory.of: gradient`) together with FedHyper.
+
+        The rescaling ignores the changes that FedHyper makes to the learning rate.
+        """
         if setting.rule.stores_updates and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
                 "the value `gradient` rescales stored updates by client.schedule only, but fedhyper also changes the "
@@ -105,15 +108,15 @@ class FedHyper(Correction[ClientLrState]):
         """Make the clients adapt their learning rate after every local step."""
         if self.step_rule == "additive":
             return TrainingAdjustments(
-                adaptive_lr=AdaptiveLrSettings(self.bound, self._epsilon, lane.shared.get("last"))
+                adaptive_lr=AdaptiveLrSettings(self.bound, self._server_update_weight, lane.shared.get("last"))
             )
         size = float(lane.per_client["cohort size"].max(initial=1.0))  # the same for every client
         return TrainingAdjustments(
-            adaptive_lr=MultiplicativeLrSettings(AUTHORS_BOUND, self._epsilon / size, lane.shared["last"])
+            adaptive_lr=MultiplicativeLrSettings(AUTHORS_BOUND, self._server_update_weight / size, lane.shared["last"])
         )
 
     @property
-    def _epsilon(self) -> float:
+    def _server_update_weight(self) -> float:
         if self.epsilon is not None:
             return self.epsilon
         return 0.2 if self.step_rule == "additive" else 0.1
@@ -123,11 +126,14 @@ class FedHyper(Correction[ClientLrState]):
         return ClientLrState(1.0, np.zeros(len(params)))
 
     def build_instructions(self, state: ClientLrState, cohort: Cohort) -> ClientInstructions:
-        """Send the learning rate factor, and the server's previous update if the step rule uses it."""
+        """Send the clients FedHyper's factor for their learning rate.
+
+        The server's previous update is sent too, if clients need it to adapt their rate between local steps.
+        """
         if self.step_rule == "authors":
             sizes = np.full(len(cohort), float(len(cohort)))
             return ClientInstructions({"last": state.last}, {"cohort size": sizes}, lr_factor=state.rate)
-        needed = self.form != "sl" and self._epsilon > 0
+        needed = self.form != "sl" and self._server_update_weight > 0
         return ClientInstructions({"last": state.last} if needed else {}, lr_factor=state.rate)
 
     def step(

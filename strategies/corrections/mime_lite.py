@@ -78,7 +78,7 @@ class MimeLite(Correction[MimeLiteState]):
         return MimeLiteState(np.zeros(len(params)), population)
 
     def build_instructions(self, state: MimeLiteState, cohort: Cohort) -> ClientInstructions:
-        """Send the server's momentum, and multiply the learning rate by 1 - beta."""
+        """Send the server's momentum to the clients, and scale their learning rate by 1 - momentum coefficient."""
         # `before_training` divides its shift by the same factor, so the step contains beta m.
         return ClientInstructions(shared={"m": state.mean}, lr_factor=1.0 - self.beta)
 
@@ -89,7 +89,7 @@ class MimeLite(Correction[MimeLiteState]):
     def step(
         self, state: MimeLiteState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[MimeLiteState, Vector | None]:
-        """Update the server's momentum with the mean gradient. Return the update unchanged."""
+        """Update MimeLite's server momentum with the clients' mean gradient. The model update is not changed."""
         if len(cohort) == 0:
             return state, update
         mean = sums["gradient"] / state.population.weights[cohort.clients].sum()

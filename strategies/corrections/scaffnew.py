@@ -100,10 +100,10 @@ class Scaffnew(Correction[ScaffnewState]):
         return {"control": self._get_control_variates(lane), "local": lane.params + trained.delta}
 
     def start(self, params: Parameters, population: Population) -> ScaffnewState:
-        """Start with all clients at the initial model."""
+        """Return Scaffnew's initial server state, in which all clients hold the initial model."""
         return ScaffnewState(True, population)
 
-    def _communicates(self, state: ScaffnewState, round: int) -> bool:
+    def _is_communication_round(self, state: ScaffnewState, round: int) -> bool:
         # The draw depends only on the seed and the round, so it is the same before and after training.
         return bool(rng.draw_uniforms(rng.derive_key(state.population.seed, "scaffnew", round), 0) < self.probability)
 
@@ -112,11 +112,11 @@ class Scaffnew(Correction[ScaffnewState]):
         communicated = np.full(len(cohort), float(state.communicated))
         # In a round without communication, the sums are computed only for evaluation.
         return ClientInstructions(
-            per_client={"met": communicated}, skips_communication=not self._communicates(state, cohort.round)
+            per_client={"met": communicated}, skips_communication=not self._is_communication_round(state, cohort.round)
         )
 
     def step(
         self, state: ScaffnewState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ScaffnewState, Vector | None]:
         """Record whether the clients communicated in this round, and return the aggregated update unchanged."""
-        return ScaffnewState(self._communicates(state, cohort.round), state.population), update
+        return ScaffnewState(self._is_communication_round(state, cohort.round), state.population), update

@@ -62,7 +62,7 @@ class Scaffold(Correction[ScaffoldState]):
     """The factor on c - c_i in every gradient; 0 turns the correction off."""
 
     def converges_to_optimum(self) -> bool:
-        """Return True at full strength: the method then converges to the optimum on quadratics."""
+        """Return whether SCAFFOLD reaches the exact optimum of quadratic problems: true if `strength` is 1."""
         return self.strength == 1.0
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
@@ -104,7 +104,10 @@ class Scaffold(Correction[ScaffoldState]):
     def step(
         self, state: ScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ScaffoldState, Vector | None]:
-        """Add the clients' changes to the server's control variate. Return the update unchanged."""
+        """Update the server's control variate with the changes in the clients' control variates.
+
+        The aggregated model update is returned unchanged.
+        """
         return ScaffoldState(state.mean + sums["gain"], state.population), update
 
 

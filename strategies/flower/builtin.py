@@ -46,11 +46,11 @@ class FlowerStrategyConfig(FlowerStrategyChoice, Protocol):
 
     @property
     def inner(self) -> FlowerStrategyChoice | None:
-        """The Flower strategy inside a wrapper strategy, if the scenario names one."""
+        """The strategy that a Flower wrapper, such as one for differential privacy, wraps; None if it is not set."""
 
     @property
     def inner_or_default(self) -> FlowerStrategyChoice:
-        """The Flower strategy inside a wrapper strategy; FedAvg if the scenario names none."""
+        """The strategy that a Flower wrapper, such as one for differential privacy, wraps. The default is FedAvg."""
 
 
 def list_strategy_names() -> list[str]:

@@ -29,7 +29,7 @@ class ConstantDelay:
     """The delay in ticks. With 0, a message arrives in the tick in which it was sent."""
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Return the delay in ticks of each gossip message, which is the same for all."""
+        """Return the delay of each gossip message in rounds (ticks), which is the same for all messages."""
         return np.full(len(senders), self.ticks, np.int64)
 
 
@@ -49,7 +49,7 @@ class UniformDelay:
             yield "high", f"must be at least low ({self.low}), got {self.high}"
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
-        """Draw the delay in ticks of each gossip message that is sent in a round."""
+        """Draw a uniformly random delay, in rounds (ticks), for each gossip message that is sent in a round."""
         uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.delay", round), senders, receivers)
         return self.low + np.floor(uniform * (self.high - self.low + 1)).astype(np.int64)
 
@@ -68,25 +68,25 @@ class AsynchronousGossip:
     """The probability that a message is lost."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that the lower end of `interval` is not larger than the upper end."""
+        """Check that `interval`, the range of a client's time between two trainings, is ordered as [low, high]."""
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
     def create_clocks(self, seed: int, num_clients: int) -> ClientClocks:
-        """Draw the tick at which each client first trains."""
+        """Draw the round (tick) in which each client first trains in asynchronous gossip."""
         # All clocks are due at tick 0, which draws their first interval.
-        return self._draw_next_intervals(
+        return self._draw_training_intervals(
             seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
         )
 
     def advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
-        """Return the clients' next training times after a tick, and the clients that were due to train in that tick.
+        """Advance asynchronous gossip by one round. Return each client's next training time, and who was due to train.
 
-        A client that is due but absent skips this training.
+        Time is counted in ticks, one per round. A client that is due but absent skips this training.
         """
-        return self._draw_next_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
+        return self._draw_training_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
-    def _draw_next_intervals(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
+    def _draw_training_intervals(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
         clients = np.arange(len(clocks.due))
         # The draw depends on the client's number of earlier intervals, so it does not change while the client waits.
         uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.interval"), clients, clocks.turns)
@@ -98,7 +98,10 @@ class AsynchronousGossip:
 
 @dataclass(frozen=True)
 class ClientClocks:
-    """For each client in asynchronous gossip, the tick of its next training and its number of intervals so far."""
+    """The training schedule of asynchronous gossip: the round (tick) in which each client trains next.
+
+    It also counts the waiting intervals that each client has drawn so far.
+    """
 
     due: Ids
     turns: Ids
@@ -123,16 +126,16 @@ class PendingMessages:
 
     @staticmethod
     def empty() -> PendingMessages:
-        """Return an empty set of messages."""
+        """Return an empty queue of gossip messages, for the start of a run."""
         return PendingMessages(*(np.zeros(0, np.int64) for _ in range(5)))
 
     def __len__(self) -> int:
         return len(self.senders)
 
     def select(self, chosen: Ids) -> PendingMessages:
-        """Return only the pending messages at the given indices."""
+        """Return the undelivered or not yet averaged gossip messages at the given indices."""
         return PendingMessages(**{name: values[chosen] for name, values in vars(self).items()})
 
     def concatenate(self, other: PendingMessages) -> PendingMessages:
-        """Return these pending messages followed by those of `other`."""
+        """Join two queues of gossip messages that wait to be averaged: this one, followed by `other`."""
         return PendingMessages(**{name: np.append(values, vars(other)[name]) for name, values in vars(self).items()})

@@ -128,11 +128,15 @@ def build_mixing_rows(
     rows = MixingRows(
         clients.astype(np.int64), starts, column_clients[order], sent_rounds[order].astype(np.int64), mixed, mixed
     )
-    return rows if target == "all" else _set_target_weights(rows, target)
+    return rows if target == "all" else _set_variance_target_weights(rows, target)
 
 
-def _set_target_weights(rows: MixingRows, target: VarianceTarget) -> MixingRows:
-    """Set the variance that gossip restores after averaging: that of a client's own model, or its neighbors' mean."""
+def _set_variance_target_weights(rows: MixingRows, target: VarianceTarget) -> MixingRows:
+    """Add the weights that define each client's target in gossip's variance correction to a mixing matrix.
+
+    Averaging models shrinks the variance of their parameters, so the correction rescales the average. The target is the
+    variance of the client's own model, or the weighted mean of its neighbors' variances.
+    """
     is_own = rows.receivers == rows.senders
     if target == "self":
         targets = is_own.astype(np.float64)
@@ -154,12 +158,14 @@ def compute_spectral_gap(window: Sequence[MixingRows], num_clients: int) -> floa
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
     modulus = (
-        _compute_dense_lambda2(window, num_clients) if num_clients <= DENSE else _estimate_lambda2(window, num_clients)
+        _compute_second_eigenvalue(window, num_clients)
+        if num_clients <= DENSE
+        else _estimate_second_eigenvalue(window, num_clients)
     )
     return float(1.0 - modulus ** (1.0 / len(window)))
 
 
-def _compute_dense_lambda2(window: Sequence[MixingRows], num_clients: int) -> float:
+def _compute_second_eigenvalue(window: Sequence[MixingRows], num_clients: int) -> float:
     product = np.eye(num_clients)
     for step in window:
         product = step.to_dense(num_clients) @ product
@@ -168,7 +174,7 @@ def _compute_dense_lambda2(window: Sequence[MixingRows], num_clients: int) -> fl
     return min(1.0, float(np.abs(np.linalg.eigvals(centered)).max()))
 
 
-def _estimate_lambda2(window: Sequence[MixingRows], num_clients: int) -> float:
+def _estimate_second_eigenvalue(window: Sequence[MixingRows], num_clients: int) -> float:
     """Estimate the modulus of the second eigenvalue of a product of mixing matrices by power iteration."""
     vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
     grown, halfway = 0.0, 0.0  # Only the growth in the second half of the iterations is used.

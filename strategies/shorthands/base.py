@@ -36,7 +36,10 @@ class Shorthand(Rule[InverseProbabilities]):
 
 @dataclass(frozen=True, kw_only=True)
 class FedOpt(Shorthand):
-    """FedAvg with a fixed kind of server optimizer, which a subclass gives as the default of `server_optimizer`."""
+    """Base class of strategies such as FedAdam and FedYogi, which are FedAvg with a specific server optimizer.
+
+    A subclass selects its optimizer through the default value of `server_optimizer`.
+    """
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject a `server_optimizer` of another kind than the strategy's name implies, such as yogi in `fedadam`."""

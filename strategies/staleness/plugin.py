@@ -27,7 +27,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         compute = wrap_user_method(cls.compute, str(plugin_ref.text))
 
         def compute_with_class(self: StalenessWeight, staleness: Ids) -> Vector:
-            return _check_weights(plugin_ref, staleness, compute(self, staleness.copy()))
+            return _check_staleness_weights(plugin_ref, staleness, compute(self, staleness.copy()))
 
         return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"compute": compute_with_class})
     if not inspect.isfunction(plugin_ref.target) or not inspect.signature(plugin_ref.target).parameters:
@@ -39,13 +39,13 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def compute_with_function(self: Any, staleness: Ids) -> Vector:
         distinct, indices = np.unique(staleness, return_inverse=True)
         weights = [function(tau, **self.options()) for tau in distinct.tolist()]
-        return _check_weights(plugin_ref, distinct, weights)[indices]
+        return _check_staleness_weights(plugin_ref, distinct, weights)[indices]
 
     methods = {"compute": compute_with_function}
     return build_plugin_config(extension_point, plugin_ref, "kind", StalenessWeight, options=options, methods=methods)
 
 
-def _check_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:
+def _check_staleness_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:
     """Return a plugin's result as an array. Raise PluginError unless it has one finite weight >= 0 per staleness."""
     where = f"{plugin_ref.text}: {plugin_ref.location}"
     try:

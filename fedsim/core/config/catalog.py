@@ -36,7 +36,7 @@ def discover_config_classes(package: str, path: Iterable[str], key: str) -> dict
 
 
 def create_lazy_catalog(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
-    """Return a function that imports `package` on first use and returns its config classes by name.
+    """Return a function that lists a package's config classes by name, and imports the package only when called.
 
     This lets an interface in `core` have an option whose choices are defined in a higher layer.
     """

@@ -90,7 +90,10 @@ class HashedInput:
 
     @property
     def is_copied(self) -> bool:
-        """Whether this input is copied to other machines and to cloud storage. Folders and downloads are not."""
+        """Whether this input file of a run is copied to cluster machines and to cloud storage.
+
+        Folders and downloaded files are not copied.
+        """
         return not self.is_folder and not self.role.startswith(DOWNLOAD_PREFIX)
 
 
@@ -111,7 +114,10 @@ def using_transferred_files(root: str | os.PathLike[str], home: str) -> Iterator
 
 
 def resolve_local_path(path: str | os.PathLike[str]) -> str:
-    """Return the path of a file's local copy if another machine sent one, and otherwise `path` itself."""
+    """Return where to read an input file, such as a dataset, on this machine.
+
+    This is the local copy if another machine of the cluster sent the file, and otherwise `path` itself.
+    """
     text, transfer = os.fspath(path), _transfer.get()
     if transfer is None:
         return text
@@ -132,7 +138,9 @@ def resolve_path(path: str | os.PathLike[str], folder: str | os.PathLike[str] = 
 
 
 def get_input_marker(annotation: Any) -> InputPathMarker | None:
-    """Return the marker that declares a type to be the path of an input file, or None. `Path` counts as marked.
+    """Return the `InputPathMarker` of a config field's type if the field holds an input file's path, else None.
+
+    A field of type `Path` always counts as an input path.
 
     >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
     (InputPathMarker(or_name=False), None, None)
@@ -183,12 +191,12 @@ def iterate_input_files(
 
 
 def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
-    """Return a value with its input paths resolved, including those inside lists, mappings and configs.
+    """Resolve the paths of input files in a config value, including those in nested lists, mappings and configs.
 
     >>> resolve_input_paths(["a.csv", 1], list[InputPath | int], "/data")
     [PosixPath('/data/a.csv'), 1]
     """
-    if not _may_hold_paths(annotation):
+    if not _type_may_hold_input_paths(annotation):
         return value
     if isinstance(value, str | Path):
         mark, path = get_input_marker(annotation), resolve_path(value, folder)
@@ -203,7 +211,7 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
         )
     if is_dataclass(value) and not isinstance(value, type):
         types = {f.name: get_field_types(type(value))[f.name] for f in fields(value) if f.init}
-        path_fields = {name: kind for name, kind in types.items() if _may_hold_paths(kind)}
+        path_fields = {name: kind for name, kind in types.items() if _type_may_hold_input_paths(kind)}
         return replace(
             value,
             **{name: resolve_input_paths(getattr(value, name), kind, folder) for name, kind in path_fields.items()},
@@ -212,9 +220,11 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _may_hold_paths(annotation: Any) -> bool:
+def _type_may_hold_input_paths(annotation: Any) -> bool:
     config = isinstance(annotation, type) and is_dataclass(annotation)
-    return config or get_input_marker(annotation) is not None or any(map(_may_hold_paths, get_args(annotation)))
+    return (
+        config or get_input_marker(annotation) is not None or any(map(_type_may_hold_input_paths, get_args(annotation)))
+    )
 
 
 def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInput:
@@ -231,7 +241,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
         path = path.removeprefix(transfer[0])
     local_path, read = (
         resolve_local_path(path),
-        _read_folder_signature if file.role.endswith(FOLDER_SUFFIX) else read_signature,
+        _read_folder_metadata if file.role.endswith(FOLDER_SUFFIX) else read_signature,
     )
     try:
         for _ in range(ATTEMPTS):
@@ -257,7 +267,7 @@ def read_signature(path: str) -> FileSignature:
     """
     stat = os.stat(path)
     if not S_ISREG(stat.st_mode):
-        raise OSError("it is not a regular file")
+        raise OSError("the path is not a regular file")
     return stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino
 
 
@@ -274,8 +284,11 @@ def iterate_files(folder: str, prefix: str = "") -> Iterator[str]:
             yield prefix + name
 
 
-def _read_folder_signature(folder: str) -> FileSignature:
-    """Return the total size and the latest timestamps of the files below a folder, and a hash of all their stats."""
+def _read_folder_metadata(folder: str) -> FileSignature:
+    """Return the metadata that shows whether a folder has changed, without reading its files.
+
+    It consists of the files' total size, their latest timestamps, and a hash of the `stat` results of all files.
+    """
     size = changed = touched = 0
     hasher = sha256()
     for name in iterate_files(folder):
@@ -323,7 +336,7 @@ def rehash_inputs(inputs: Sequence[HashedInput]) -> tuple[HashedInput, ...]:
 
 
 def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedInput]) -> list[str]:
-    """Return a line for each input that was changed, added or removed. A renamed file counts as unchanged.
+    """Return a message for each input file of a run that was changed, added or removed. Renames do not count.
 
     >>> describe_input_changes(
     ...     [HashedInput(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")],

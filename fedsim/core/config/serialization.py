@@ -18,17 +18,17 @@ keep their identity. The default must give the behavior that the class had witho
 
 
 def serialize_config_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
-    """Convert a config object to nested dicts, lists and scalars.
+    """Convert a config object to nested dicts, lists and scalars, for saving it as JSON or YAML.
 
-    `later=False` omits keys that were added after a release and have their default value. `preset=False` omits values
-    that the config's preset implies.
+    With `later=False`, an option that a newer release introduced is omitted while it has its default value. With
+    `preset=False`, an option is omitted if it has the value that the config's selected preset gives it.
     """
     if is_dataclass(value) and not isinstance(value, type):
         fields_by_name = {f.name: f for f in fields(value)}
         return {
             name: serialize_config_value(inner, later=later, preset=preset)
             for name, inner in get_config_options(value, preset=preset).items()
-            if later or not _is_new_key_at_default(fields_by_name[name], inner)
+            if later or not _is_added_option_at_default(fields_by_name[name], inner)
         }
     if isinstance(value, Mapping):
         return {key: serialize_config_value(inner, later=later, preset=preset) for key, inner in value.items()}
@@ -108,5 +108,5 @@ def _get_field_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def _is_new_key_at_default(field: Field[Any], value: Any) -> bool:
+def _is_added_option_at_default(field: Field[Any], value: Any) -> bool:
     return bool(field.metadata.get("later") and value == _get_field_default(field))

@@ -26,7 +26,9 @@ def resolve_field_name(key: str, fields: Container[str]) -> str:
 
 
 def replace_key_aliases(text: str) -> str:
-    """Replace the alternative spellings among the keys in a dotted key or a strategy label.
+    """Convert alternative spellings of config keys to the canonical ones, such as `normalize` to `normalise`.
+
+    The text is a dotted scenario key, or a strategy label with options.
 
     >>> replace_key_aliases("data.normalize.mean"), replace_key_aliases("fedavg:normalize=population")
     ('data.normalise.mean', 'fedavg:normalise=population')

@@ -12,9 +12,10 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 @contextmanager
 def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
-    """Skip newer validation rules inside this block, because the input belongs to a run that has already started.
+    """Enter a context for loading an existing run's saved scenario, without validation rules added since then.
 
-    `old_release` means that the run started in release 0.1 or 0.2, whose way of reading files then applies.
+    This keeps old runs readable after an upgrade of fedsim. Set `old_release` if the run started in release 0.1 or 0.2;
+    its input files are then parsed as that release parsed them.
     """
     token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:
@@ -25,10 +26,16 @@ def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
 
 
 def is_stored_input() -> bool:
-    """Return whether the scenario being read belongs to a run that has already started, so newer checks are off."""
+    """Return whether the scenario being read was saved by an existing run, rather than written for a new one.
+
+    Validation rules that newer releases added are then skipped, so that old runs can still be opened and resumed.
+    """
     return _accepted.get()
 
 
 def began_in_old_release() -> bool:
-    """Return whether the input belongs to a run started in release 0.1 or 0.2, whose parsing rules still apply."""
+    """Return whether the run being loaded was started by fedsim 0.1 or 0.2.
+
+    Its scenario and input files must then be parsed as that release parsed them.
+    """
     return _old_release.get()

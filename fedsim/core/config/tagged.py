@@ -18,7 +18,10 @@ class Tagged:
     key: str
 
     def get_tag(self, cls: type) -> str:
-        """Return the name by which a scenario selects a config class: the default value of its field `key`."""
+        """Return the name that selects a config class in a scenario, such as `cosine` in `kind: cosine`.
+
+        The name is the default value of the class's field `key`.
+        """
         tag = next(f.default for f in fields(cls) if f.name == self.key)
         assert isinstance(tag, str), f"{cls.__name__}.{self.key} needs a default"
         return tag
@@ -35,7 +38,9 @@ class Tagged:
 
 @dataclass(frozen=True)
 class OneOf(Tagged):
-    """Marks a field that accepts any config class from a catalog of built-ins, selected by the value of `key`.
+    """A type annotation for a config field whose value is chosen by name from a catalog, such as a strategy.
+
+    `key` is the scenario key that holds the name.
 
     The classes are looked up on demand, because a catalog can grow and configs can be nested. With an extension point,
     the field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed
