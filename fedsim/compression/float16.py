@@ -27,5 +27,5 @@ class Float16(Codec):
         return np.clip(vector, -FLOAT16_MAX, FLOAT16_MAX).astype(np.float16).astype(vector.dtype)
 
     def count_bytes(self, size: int) -> int:
-        """Return the compressed size: 2 bytes per entry."""
+        """Return the size in bytes of an update after float16 compression: 2 bytes per entry."""
         return 2 * size

@@ -51,5 +51,5 @@ class Log(Codec):
         return quantized
 
     def count_bytes(self, size: int) -> int:
-        """Return the compressed size: `bits` per entry, rounded up to whole bytes."""
+        """Return the size in bytes of an update after logarithmic quantization: `bits` per entry, rounded up."""
         return ceil(size * self.bits / 8)

@@ -12,17 +12,17 @@ from fedsim.core.codec import VALUE_BYTES, Codec, Row
 
 @dataclass(frozen=True, kw_only=True)
 class NoCompression(Codec):
-    """No compression: 4 bytes per entry."""
+    """The codec that sends client updates uncompressed, as float32 with 4 bytes per entry."""
 
     codec: Literal["none"] = "none"
     unbiased: ClassVar[bool] = True
 
     def compress(self, vector: Row, generator: np.random.Generator) -> Row:
-        """Return the vector unchanged."""
+        """Return the client's update unchanged, because this codec does not compress."""
         return vector
 
     def count_bytes(self, size: int) -> int:
-        """Return the uncompressed size: 4 bytes per entry."""
+        """Return the size in bytes of an uncompressed update: 4 bytes per entry."""
         return VALUE_BYTES * size
 
     def is_lossless(self, size: int) -> bool:

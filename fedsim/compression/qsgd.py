@@ -40,7 +40,10 @@ class Qsgd(Codec):
         return quantized
 
     def count_bytes(self, size: int) -> int:
-        """Return the compressed size: 4 bytes for the norm, plus ceil(log2(2 * levels + 1)) bits per entry."""
+        """Return the size in bytes of an update after QSGD quantization.
+
+        The norm takes 4 bytes, and each entry takes ceil(log2(2 * levels + 1)) bits.
+        """
         return VALUE_BYTES + ceil(size * ceil(log2(2 * self.levels + 1)) / 8)
 
     def get_variance_bound(self, size: int) -> float:

@@ -39,12 +39,15 @@ class RandK(Codec):
         return sparse
 
     def count_bytes(self, size: int) -> int:
-        """Return the compressed size: 8 bytes per kept entry, or 4 if all are kept and no indices are needed."""
+        """Return the size in bytes of an update after random-k sparsification.
+
+        Each kept entry takes 8 bytes for its value and index. If all entries are kept, each takes 4 bytes.
+        """
         num_kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
     def is_lossless(self, size: int) -> bool:
-        """Return whether all entries are kept, so that compression is lossless."""
+        """Return whether random-k keeps all entries of the update, so that nothing is lost."""
         return count_kept_entries(self.k, size) >= size
 
     def get_variance_bound(self, size: int) -> float:
@@ -52,5 +55,5 @@ class RandK(Codec):
         return size / count_kept_entries(self.k, size) - 1.0
 
     def find_length_problem(self, size: int) -> str | None:
-        """Return an error message if k exceeds the vector's size, else None."""
+        """Return an error message if random-k would keep more entries than the update has, and None otherwise."""
         return check_k_fits_length(self.k, size)

@@ -33,7 +33,7 @@ class Sign(Codec):
         return compressed
 
     def count_bytes(self, size: int) -> int:
-        """Return the compressed size: 4 bytes for the scale, plus one bit per entry."""
+        """Return the size in bytes of an update after sign compression: one bit per entry, plus a 4-byte scale."""
         return VALUE_BYTES + ceil(size / 8)
 
     def get_contraction_factor(self, size: int) -> float:

@@ -35,12 +35,12 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     """
     edges: list[list[int]] = []
     problems: list[Problem] = []
-    for line, fields in _read_rows(path):
+    for line, fields in _read_edge_rows(path):
         if not strict and len(fields) < 2:
             continue
         numbers = [float(field.replace(",", ".")) for field in fields[:2] if _ID.fullmatch(field)]
         ids = [int(number) for number in numbers if number.is_integer()]
-        message = _find_row_problem(fields if strict else fields[:2], ids, num_clients)
+        message = _find_edge_row_error(fields if strict else fields[:2], ids, num_clients)
         if message is None:
             edges.append(ids)
         else:
@@ -49,13 +49,13 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
-def _read_rows(path: Path) -> list[Record]:
+def _read_edge_rows(path: Path) -> list[Record]:
     """Return the rows of an edge list file, without its title lines and header.
 
     Each row has two client ids, followed by a weight if the file has one.
     """
     sheets = [
-        [(line, fields) for line, cells in candidate.records() if (fields := _split_fields(cells))]
+        [(line, fields) for line, cells in candidate.records() if (fields := _clean_edge_row_cells(cells))]
         for candidate in list_parse_candidates(path, Dialect(delimiter=ANY_DELIMITER))
     ]
     rows = max(sheets, key=lambda sheet: sum(bool(_ID.fullmatch(fields[0])) for _, fields in sheet))
@@ -64,21 +64,23 @@ def _read_rows(path: Path) -> list[Record]:
     start = next(numeric, 0)
     for _, fields in rows[:SAMPLE_ROWS]:
         for ends in HEADERS:
-            if set(ends) <= set(map(normalize_column_name, fields)) and (named := _read_named_columns(path, ends)):
+            if set(ends) <= set(map(normalize_column_name, fields)) and (
+                named := _read_source_target_columns(path, ends)
+            ):
                 return named
     if start:  # Below a header, text in further columns is a remark.
         return [(line, [*fields[:2], *filter(_WEIGHT.match, fields[2:])]) for line, fields in rows[start:]]
     return rows
 
 
-def _split_fields(cells: list[str]) -> list[str]:
+def _clean_edge_row_cells(cells: list[str]) -> list[str]:
     if is_blank(cells) or cells[0].startswith(("#", "```")):
         return []
     fields = drop_trailing_empty_cells([cell.strip() for cell in cells])
     return drop_trailing_empty_cells([*fields[:-1], fields[-1].removesuffix("{}")])
 
 
-def _read_named_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
+def _read_source_target_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
     """Read the edges from two named columns, such as `source` and `target`. Return [] if a column is missing."""
     cells = read_cells(path, ends)
     source, target, weight = (find_matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
@@ -91,7 +93,7 @@ def _read_named_columns(path: Path, ends: tuple[str, str]) -> list[Record]:
     ]
 
 
-def _find_row_problem(fields: list[str], ids: list[int], num_clients: int) -> str | None:
+def _find_edge_row_error(fields: list[str], ids: list[int], num_clients: int) -> str | None:
     """Return an error message for a row of an edge list, or None if the row is a valid edge."""
     text = " ".join(fields)
     text = repr(text if len(text) <= 60 else f"{text[:60]}...")

@@ -43,12 +43,12 @@ class Graph:
 
     @property
     def in_degrees(self) -> Ids:
-        """The number of neighbors that each client receives from, (N,)."""
+        """For each client, the number of neighbors from which it receives models in gossip training."""
         return np.bincount(self.receivers, minlength=self.num_clients)
 
     @property
     def out_degrees(self) -> Ids:
-        """The number of neighbors that each client sends to, (N,)."""
+        """For each client, the number of neighbors to which it sends its model in gossip training."""
         return np.bincount(self.senders, minlength=self.num_clients)
 
     def select_arcs(self, mask: npt.NDArray[np.bool_]) -> Graph:
@@ -98,17 +98,21 @@ class Topology(ABC):
 
     @abstractmethod
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
-        """Build the communication graph over all clients.
+        """Build the communication graph over all clients, for gossip training.
 
-        `key` is a random seed. If the topology sets `has_disconnected_rounds`, `key` is the round number instead.
+        `key` is the random seed of the graph. For a topology that is connected only over several rounds, such as random
+        pairs of clients, `key` is the round number instead.
         """
 
     def find_problems(self) -> Problems:
-        """Yield (key, message) for invalid or conflicting options."""
+        """Yield a (scenario key, error message) pair for each invalid or conflicting option of the topology."""
         yield from ()
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Yield (key, message) for options that do not fit the number of clients, and for unusable files."""
+        """Yield a (scenario key, error message) pair for each topology option that does not fit the run.
+
+        An option may not fit the number of clients, or may name a file that cannot be used.
+        """
         yield from ()
 
     def get_graph(self, world: EnvironmentInfo, round: int, *, allow_disconnected: bool = False) -> Graph:

@@ -75,14 +75,14 @@ class Complete(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Torus(Topology):
-    """A grid that wraps around at its borders: every client has four neighbors."""
+    """A communication graph in the form of a grid that wraps around at its borders: every client has four neighbors."""
 
     kind: Literal["torus"] = "torus"
     rows: Count | None = None
     """The number of rows, which must divide the number of clients. By default the grid is as square as possible."""
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that `rows` divides the number of clients."""
+        """Yield a validation error if the number of rows of the torus grid does not divide the number of clients."""
         if self.rows is not None and world.num_clients % self.rows:
             yield "rows", f"must divide the number of clients ({world.num_clients}), got {self.rows}"
 
@@ -102,7 +102,7 @@ class Hypercube(Topology):
     kind: Literal["hypercube"] = "hypercube"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that the number of clients is a power of two."""
+        """Yield a validation error unless the number of clients is a power of two, as a hypercube graph requires."""
         if world.num_clients & (world.num_clients - 1):
             yield "", f"a hypercube needs 2, 4, 8, ... clients, got {world.num_clients}"
 
@@ -122,7 +122,7 @@ class Regular(Topology):
     """The number of neighbors of each client; degree x clients must be even."""
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that a regular graph of this degree exists."""
+        """Yield a validation error if no graph on the run's clients can give every client `degree` neighbors."""
         count = world.num_clients
         if self.degree >= count or self.degree * count % 2:
             text = f"must be less than the number of clients ({count}), and degree x clients must be even"
@@ -137,7 +137,7 @@ class Regular(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class TimeVaryingRegular(Regular):
-    """A new random regular graph in every round."""
+    """A gossip topology with a new random graph in every round, in which all clients have equally many neighbors."""
 
     is_time_varying: ClassVar[bool] = True
 
@@ -170,12 +170,12 @@ class WattsStrogatz(Topology):
     """The probability that an edge is rewired."""
 
     def find_problems(self) -> Problems:
-        """Check that `neighbours` is even."""
+        """Yield a validation error if the number of neighbors per client in the small-world graph is odd."""
         if self.neighbours % 2:
-            yield "neighbours", f"must be even, got {self.neighbours}"
+            yield "neighbours", f"the number of neighbors per client must be even, got {self.neighbours}"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that there are more clients than neighbors."""
+        """Yield a validation error unless the small-world graph has more clients than neighbors per client."""
         if self.neighbours >= world.num_clients:
             yield "neighbours", f"must be less than the number of clients ({world.num_clients}), got {self.neighbours}"
 
@@ -195,7 +195,7 @@ class BarabasiAlbert(Topology):
     """The number of edges that each new client adds."""
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that there are more clients than edges per client."""
+        """Yield a validation error unless the Barabasi-Albert graph has more clients than edges per new client."""
         if self.edges >= world.num_clients:
             yield "edges", f"must be less than the number of clients ({world.num_clients}), got {self.edges}"
 
@@ -219,7 +219,7 @@ class StochasticBlock(Topology):
     """The probability of an edge between two blocks."""
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
-        """Check that there are at least as many clients as communities."""
+        """Yield a validation error if the stochastic block graph has more communities than the run has clients."""
         if self.blocks > world.num_clients:
             yield "blocks", f"must not exceed the number of clients ({world.num_clients}), got {self.blocks}"
 
@@ -234,7 +234,7 @@ class StochasticBlock(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class EdgeList(Topology):
-    """An explicit list of edges, given in the scenario or in a file."""
+    """A communication graph for gossip whose edges the user lists, in the scenario or in a file."""
 
     kind: Literal["edges"] = "edges"
     pairs: tuple[tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]], ...] | None = None
@@ -243,14 +243,14 @@ class EdgeList(Topology):
     """A file with two client ids per line, separated by spaces, a comma or a semicolon; # starts a comment."""
 
     def find_problems(self) -> Problems:
-        """Check that exactly one of `pairs` and `path` is given."""
+        """Yield a validation error unless the graph's edges are given either inline (`pairs`) or in a file (`path`)."""
         if (self.pairs is None) == (self.path is None):
             yield "", "give the edges as `pairs`, or as the `path` of a file"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that every edge joins two different, existing clients."""
         try:
-            pairs = self._read_pairs(world, strict=True)
+            pairs = self._read_edge_pairs(world, strict=True)
         except ScenarioError as error:
             yield from (("path", line) for line in str(error).splitlines())
             return
@@ -259,7 +259,7 @@ class EdgeList(Topology):
         if (pairs[:, 0] == pairs[:, 1]).any():
             yield "pairs", "an edge must join two different clients"
 
-    def _read_pairs(self, world: EnvironmentInfo, *, strict: bool) -> npt.NDArray[np.int64]:
+    def _read_edge_pairs(self, world: EnvironmentInfo, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:
             return np.array(self.pairs or (), np.int64).reshape(-1, 2)
         return read_edges(resolve_path(self.path, world.folder), world.num_clients, strict=strict)
@@ -267,12 +267,14 @@ class EdgeList(Topology):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the undirected graph from the edges listed in the scenario or in its file."""
         # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
-        return build_undirected(world.num_clients, self._read_pairs(world, strict=False))
+        return build_undirected(world.num_clients, self._read_edge_pairs(world, strict=False))
 
 
 @dataclass(frozen=True, kw_only=True)
 class OnePeerExponential(Topology):
-    """In each round, each client receives from one peer, at a distance of 1, 2, 4, ... in turn (Ying et al. 2021).
+    """The one-peer exponential graph for gossip: each client receives one model per round (Ying et al. 2021).
+
+    The difference between the ids of sender and receiver cycles through 1, 2, 4, ... over the rounds.
 
     With 2^k clients, the models reach exact consensus in k rounds.
     """
@@ -292,7 +294,7 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class RandomMatching(Topology):
-    """In each round, clients are paired at random. If their number is odd, one client has no partner."""
+    """A gossip topology that pairs the clients at random in each round. With an odd number, one has no partner."""
 
     is_time_varying: ClassVar[bool] = True
     has_disconnected_rounds: ClassVar[bool] = True

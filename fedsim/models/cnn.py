@@ -40,9 +40,9 @@ class Cnn(NeuralNetwork):
         return 1 << len(self.channels)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each invalid option."""
+        """Yield a (scenario key, error message) pair for each invalid CNN option, such as an even kernel size."""
         if self.kernel % 2 == 0:
-            yield "kernel", f"must be odd, got {self.kernel}"
+            yield "kernel", f"the convolution kernel size must be odd, got {self.kernel}"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).

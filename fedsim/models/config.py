@@ -82,21 +82,24 @@ class Model(ABC):
         return None
 
     def resolve_files(self, folder: str) -> Model:
-        """Return a copy of the config that holds the content of its files, so that workers need not read them.
+        """Read the files that the model config names, such as initial weights, and return a config that includes them.
+
+        The workers receive this copy of the config, so they need not read the files.
 
         Relative paths start at `folder`.
         """
         return self
 
     def find_head_modules(self, module: nn.Module) -> tuple[str, ...]:
-        """Return the names of the submodules, such as a classifier head, that are trained in full beside LoRA."""
+        """Return the names of the submodules, such as a classifier head, whose own weights train when LoRA is used."""
         return ()
 
     @property
     def private_tensor_patterns(self) -> tuple[str, ...]:
-        """The name patterns of tensors that stay on each client, such as FedSA-LoRA's B factors.
+        """The name patterns of the model's tensors that each client keeps private and never sends to the server.
 
-        They apply whatever the scenario's `personal:` section says.
+        An example is the LoRA factor B in FedSA-LoRA. These tensors are private regardless of the scenario's
+        personalization settings.
         """
         lora = find_lora(self)
         private = None if lora is None else lora.method_implementation.private_factor
@@ -162,7 +165,7 @@ class NeuralNetwork(Model):
         return self.init if isinstance(self.init, WeightsFile) else None
 
     def resolve_files(self, folder: str) -> NeuralNetwork:
-        """Return a copy of the config that holds the content of its file of initial weights, if it has one."""
+        """Read the file of initial weights, if any, and return a copy of the model config that includes its content."""
         return (
             self
             if self.initial_weights_source is None
@@ -172,7 +175,10 @@ class NeuralNetwork(Model):
     def create_initial_parameters(
         self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
     ) -> Parameters | None:
-        """Draw the initial parameters as a flat vector with the scheme `init`, or return None to keep the module's."""
+        """Draw the network's initial parameters as a flat vector, with the scheme that `model.init` names.
+
+        Return None if the PyTorch module's own initial weights are to be used.
+        """
         if isinstance(self.init, WeightsFile) or self.init == "module":
             return None
         return draw_initial_parameters(self.init, layout, seed, *numbers, module_values=module_values)

@@ -79,7 +79,10 @@ class HuggingFace(CustomModel):
         return self.train != "head" or self.head == "causal_lm"  # This head is usually tied to the embedding.
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
-        """Return the model's files, so that the scenario hash covers their content. A hub model is downloaded first."""
+        """Return the paths of the pretrained model's files. A model on the Hugging Face hub is downloaded first.
+
+        fedsim hashes these files together with the scenario, to detect that the model has changed.
+        """
         snapshot = self.locate_files(folder)
         if snapshot.commit is None:
             return {"path": {f"model{FOLDER_SUFFIX}": snapshot.folder}}
@@ -100,7 +103,10 @@ class HuggingFace(CustomModel):
         return find_model_files(self.path, folder, revision, with_code=self.trust_remote_code)
 
     def resolve_files(self, folder: str) -> HuggingFace:
-        """Return a copy of the config with the location of the model's files, so that all workers load the same."""
+        """Locate the pretrained model's files, and return a copy of the config that records their location.
+
+        All workers then load the same version of the model.
+        """
         return replace(self, init=super().resolve_files(folder).init, snapshot=self.locate_files(folder))
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:

@@ -75,16 +75,19 @@ def draw_initial_parameters(
             deviation = np.float32(sqrt(2 / _compute_fan_in_and_out(weight)[0]))
             view[...] = stream.standard_normal(view.shape, dtype=np.float32) * deviation
         else:
-            view[...] = _draw_uniform(stream, _compute_uniform_bound(weight, layer_scheme), view.shape)
+            view[...] = _draw_uniform_weights(stream, _compute_uniform_init_bound(weight, layer_scheme), view.shape)
     return flat
 
 
-def _draw_uniform(stream: np.random.Generator, bound: float, shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
+def _draw_uniform_weights(stream: np.random.Generator, bound: float, shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
     return (stream.random(shape, dtype=np.float32) * np.float32(2 * bound)) - np.float32(bound)
 
 
-def _compute_uniform_bound(weight: tuple[int, ...], scheme: str) -> float:
-    """Return the bound b of the distribution U(-b, b) for a weight of shape (out, in, *kernel)."""
+def _compute_uniform_init_bound(weight: tuple[int, ...], scheme: str) -> float:
+    """Return the bound b for initializing a weight tensor from U(-b, b) under a scheme such as Glorot's.
+
+    `weight` is the tensor's shape, (out, in, *kernel).
+    """
     fan_in, fan_out = _compute_fan_in_and_out(weight)
     if scheme in ("glorot", "xavier"):
         return sqrt(6 / (fan_in + fan_out))

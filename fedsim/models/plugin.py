@@ -33,10 +33,12 @@ accepts them."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class _ModelWithKwargs(CustomModel):
-    """The config of a custom model that takes `**kwargs`, and so receives the keys `lora` and `save` itself.
+class _CustomModelAcceptingKwargs(CustomModel):
+    """The config of a custom model whose constructor takes `**kwargs`.
 
-    fedsim's defaults for these keys must not be saved, because the module would receive them on resume.
+    The scenario keys `model.lora` and `model.save` are passed to that constructor, and fedsim does not interpret them.
+    fedsim's defaults for these keys are left out of the saved scenario, because the constructor would otherwise receive
+    them when the run resumes.
     """
 
     lora: Lora | None = field(default=None, metadata={"internal": True})
@@ -47,7 +49,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     """Build the config class for `model: {name: ...}` from a user's callable or module."""
     if not callable(plugin_ref.target):
         raise build_mismatch_error(extension_point, plugin_ref)
-    is_instance = _is_module(plugin_ref.target)
+    is_instance = _is_torch_module_instance(plugin_ref.target)
     options, argument_names = (
         ((), frozenset[str]())
         if is_instance
@@ -62,8 +64,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         if is_instance:
             if groups := find_shared_memory(plugin_ref.target):
                 raise PluginError(
-                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, but would not "
-                    "in a copy of the module; pass the class or a function that builds the module, not an instance"
+                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory (tied weights), "
+                    "and this tie would be lost when fedsim copies the module; pass the class or a function that "
+                    "builds the module, not an instance"
                 )
             copy: nn.Module = deepcopy(plugin_ref.target)
             return copy
@@ -80,7 +83,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     options = tuple(
         replace(option, is_from_kwargs=False) if option.name in OVERRIDABLE_KEYS else option for option in options
     )
-    base = _ModelWithKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else CustomModel
+    base = _CustomModelAcceptingKwargs if not is_instance and takes_any_keyword(plugin_ref.target) else CustomModel
     return build_plugin_config(
         extension_point,
         plugin_ref,
@@ -92,7 +95,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     )
 
 
-def _is_module(target: Any) -> bool:
+def _is_torch_module_instance(target: Any) -> bool:
     """Return whether a plugin is an instance of `nn.Module`, as opposed to a class or a function that builds one."""
     # Compare by name, because torch may not be imported yet.
     return any(cls.__module__ == "torch.nn.modules.module" for cls in type(target).__mro__)

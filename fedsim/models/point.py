@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Point(Model):
-    """A model that is only a vector of parameters, starting at `init`. Use it with `dataset: quadratic`."""
+    """A toy model that is a single parameter vector, for the synthetic quadratic problem (`dataset: quadratic`).
+
+    The option `init` gives the vector's initial value.
+    """
 
     name: Literal["point"] = "point"
     init: Annotated[tuple[float, ...] | tuple[tuple[float, ...], ...], MinLen(1)]
@@ -30,13 +33,13 @@ class Point(Model):
 
     @property
     def initial_points(self) -> tuple[tuple[float, ...], ...]:
-        """The initial vectors in `init`: a single one, or one per client in gossip training."""
+        """The starting points of the optimization, from `model.init`: one vector, or one per client in gossip."""
         rows = tuple(tuple(entry) for entry in self.init if not isinstance(entry, int | float))
         return rows or (tuple(entry for entry in self.init if isinstance(entry, int | float)),)
 
     @property
     def has_per_node_init(self) -> bool:
-        """Whether `init` gives a separate initial vector to each client, which only gossip training allows."""
+        """Whether `model.init` gives each client its own initial parameters, which only gossip training allows."""
         return not isinstance(self.init[0], int | float)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -56,7 +59,7 @@ class Point(Model):
         if input_shape != (size,):
             raise ScenarioError(
                 f"model.init: the point has {size} coordinates, but the data has shape {input_shape}; "
-                "use the model `point` with `dataset: quadratic`, and give it as many coordinates as the centers"
+                "use the model `point` with `dataset: quadratic`, and give `init` one number per dimension of the data"
             )
 
         class PointModule(nn.Module):
@@ -78,7 +81,7 @@ class Point(Model):
 
         Raises
         ------
-        ScenarioError : `init` lists one point per node, but the run is not gossip or has more nodes than points.
+        ScenarioError : `init` lists one vector per client, but the run is not gossip or has more clients than vectors.
         """
         starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.initial_points]
         if not self.has_per_node_init:
@@ -89,7 +92,7 @@ class Point(Model):
             )
         if numbers[0] >= len(starts):
             raise ScenarioError(
-                f"model.init: node {numbers[0]} has no starting point, because only {len(starts)} are listed; "
-                "list one for each node"
+                f"model.init: client {numbers[0]} has no starting point, because only {len(starts)} are listed; "
+                "list one initial vector for each client"
             )
         return starts[numbers[0]]

@@ -33,7 +33,10 @@ class ResNet18(NeuralNetwork):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each invalid option."""
         if 64 % self.groups:
-            yield "groups", f"must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}"
+            yield (
+                "groups",
+                f"the number of GroupNorm groups must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}",
+            )
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes).

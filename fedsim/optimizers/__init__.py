@@ -24,7 +24,7 @@ def get_catalog() -> dict[str, type[Optimizer]]:
 
 
 def list_optimizer_options(cls: type[Optimizer]) -> tuple[str, ...]:
-    """Return the `client:` keys that an optimizer takes.
+    """Return the names of a local optimizer's options, as they are written in a scenario's `client:` section.
 
     >>> list_optimizer_options(get_catalog()["adam"])
     ('weight_decay', 'betas', 'eps')
@@ -33,7 +33,9 @@ def list_optimizer_options(cls: type[Optimizer]) -> tuple[str, ...]:
 
 
 def create_optimizer(work: LocalTrainingConfig) -> Optimizer:
-    """Create the optimizer that the `client:` section `work` selects. Unset options keep the optimizer's defaults.
+    """Create the optimizer for local training from a scenario's `client:` section, which is passed as `work`.
+
+    Options that the section does not set keep the optimizer's defaults.
 
     >>> create_optimizer(LocalTrainingConfig(optimizer="adam")).betas
     (0.9, 0.999)

@@ -26,7 +26,7 @@ class Adagrad(Optimizer):
 
     @property
     def num_state_vectors(self) -> int:
-        """The number of state vectors per client: one, for the sum of squared gradients."""
+        """The number of model-sized vectors that Adagrad stores per client: one, the sum of squared gradients."""
         return 1
 
     def step(

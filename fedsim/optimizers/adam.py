@@ -27,7 +27,7 @@ class Adam(Optimizer):
 
     @property
     def num_state_vectors(self) -> int:
-        """The number of state vectors per client: two, for the first and the second moment."""
+        """The number of model-sized vectors that Adam stores per client: two, for the first and second moments."""
         return 2
 
     def step(

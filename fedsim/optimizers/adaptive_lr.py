@@ -22,14 +22,17 @@ MAX_GROWTH = 1.1
 
 @dataclass(frozen=True)
 class MultiplicativeLrSettings(AdaptiveLrSettings):
-    """Settings that select the multiplicative learning rate update of the FedHyper authors' code.
+    """Settings of FedHyper's client learning rate scheduler that make it multiply the rate after each local step.
 
-    `server_update` is required, and `epsilon` is already divided by the number of participants.
+    They select the rule in the code of FedHyper's authors, instead of the default additive rule. The server's last
+    update, `server_update`, is required. Its weight, `epsilon`, must already be divided by the number of participants.
     """
 
 
 class AdaptiveLrScheduler:
-    """FedHyper's per-step learning rate factors for a batch of A clients during one round.
+    """FedHyper's scheduler, which adapts each client's learning rate after every local step.
+
+    One instance serves a group of clients that train together in one round, with one tensor row per client.
 
     For every step, call `compute_factors`, take the step, scale it with `scale_steps`, and call `update_factors`.
     Clients that have finished their steps must be the last rows.
@@ -42,7 +45,10 @@ class AdaptiveLrScheduler:
         self._server_update: Tensor | None = None
 
     def compute_factors(self, gradients: Sequence[Tensor]) -> Tensor:
-        """Return each client's learning rate factor for the next local step, given that step's gradients."""
+        """Return the factor by which FedHyper scales each client's learning rate in the next local step.
+
+        `gradients` holds the gradients of that step.
+        """
         import torch
 
         if isinstance(self._settings, MultiplicativeLrSettings):
@@ -65,9 +71,10 @@ class AdaptiveLrScheduler:
         return self._rates / self._first_factor  # the round's learning rate already includes the first factor
 
     def update_factors(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
-        """Update each client's learning rate factor after a local step, if the multiplicative rule is selected.
+        """Adapt FedHyper's multiplier of each client's learning rate, given the local step that was just taken.
 
-        `before` holds the parameters before the step, and `weights` the parameters after it.
+        This has an effect only with `MultiplicativeLrSettings`. `before` holds the parameters before the step, and
+        `weights` the parameters after it.
         """
         import torch
 

@@ -53,5 +53,5 @@ class Optimizer(ABC):
         """
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for incompatible options."""
+        """Yield a (scenario key, error message) pair for each conflict between the optimizer's options."""
         yield from ()

@@ -29,7 +29,7 @@ class Sgd(Optimizer):
 
     @property
     def num_state_vectors(self) -> int:
-        """The number of state vectors per client: one for the velocity, or none without momentum."""
+        """The number of model-sized vectors that SGD stores per client: one with momentum, and none without."""
         return 1 if self.momentum else 0
 
     def step(
@@ -42,6 +42,6 @@ class Sgd(Optimizer):
         weight.add_(gradient, alpha=-rate)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject `nesterov` without momentum."""
+        """Yield a validation error if SGD's option `nesterov` is set while the momentum is 0."""
         if self.nesterov and not self.momentum:
             yield "nesterov", "needs momentum, which is 0; set a momentum such as 0.9, or remove nesterov"

@@ -43,7 +43,10 @@ class Apfl(PersonalMethod):
         return {"v": params, "alpha": np.array([self.alpha], np.float32)}
 
     def train(self, lane: PersonalLane) -> None:
-        """Train the global model as usual, and update the personal model and alpha before each step."""
+        """Run APFL's local training: train the global model, the personal model and their mixing weight alpha.
+
+        The personal model and alpha are updated before each ordinary step on the global model.
+        """
 
         def update_personal(step: LocalStep) -> None:
             w, v, alpha = step.params, lane.state["v"][step.rows], lane.state["alpha"][step.rows]
@@ -61,5 +64,8 @@ class Apfl(PersonalMethod):
         return mixture
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
-        """Return the number of gradients that each client computes per round: two for each local step."""
+        """Return how many gradients each client computes per round under APFL.
+
+        Each local step needs two: one for the global model and one for the personal model.
+        """
         return 2 * work.count_steps(counts)

@@ -38,7 +38,7 @@ class Ditto(PersonalMethod):
     """Steps in which the personal model trains, instead of `epochs`."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject setting both `epochs` and `steps`."""
+        """Yield a validation error if the training of Ditto's personal model is set both in epochs and in steps."""
         if self.epochs is not None and self.steps is not None:
             yield "steps", "set either `epochs` or `steps` for Ditto's personal model, not both"
 
@@ -54,7 +54,7 @@ class Ditto(PersonalMethod):
         lane.train()
 
     def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return the clients' personal models, which are the ones evaluated."""
+        """Return the parameters with which Ditto evaluates each client: those of the client's personal model."""
         return state["v"]
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:

@@ -22,7 +22,10 @@ from fedsim.core.personal import ModelParts, PersonalMethod
 
 @dataclass(frozen=True, kw_only=True)
 class FedBabu(PersonalMethod):
-    """FedBABU: the head keeps its initial values, and each client fine-tunes before evaluation (Oh et al. 2022)."""
+    """FedBABU: federated training leaves the model's head (last layer) at its initial values (Oh et al. 2022).
+
+    Each client fine-tunes the model on its own data before evaluation.
+    """
 
     method: Literal["fedbabu"] = "fedbabu"
 
@@ -30,5 +33,5 @@ class FedBabu(PersonalMethod):
     fine_tune_epochs: ClassVar[int] = 1
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return the head's tensors, which keep their initial values."""
+        """Return the tensors of the model's head (last layer), which FedBABU neither trains nor aggregates."""
         return model.head

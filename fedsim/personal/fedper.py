@@ -21,10 +21,10 @@ from fedsim.core.personal import ModelParts, PersonalMethod
 
 @dataclass(frozen=True, kw_only=True)
 class FedPer(PersonalMethod):
-    """FedPer: each client keeps the last layer, and trains it together with the body (Arivazhagan et al. 2019)."""
+    """FedPer: each client trains its own private last layer along with the shared layers (Arivazhagan et al. 2019)."""
 
     method: Literal["fedper"] = "fedper"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return the head's tensors, which stay with each client."""
+        """Return the tensors of the model's head (last layer), which FedPer keeps private on each client."""
         return model.head

@@ -35,16 +35,16 @@ class FedRep(PersonalMethod):
     """Steps in which the head trains, instead of `head_epochs`."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject setting both `head_epochs` and `head_steps`."""
+        """Yield a validation error if FedRep's head training is set both in epochs and in steps."""
         if self.head_epochs is not None and self.head_steps is not None:
             yield "head_steps", "set either `head_epochs` or `head_steps`, not both"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return the head's tensors, which stay with each client."""
+        """Return the tensors of the model's head (last layer), which FedRep keeps private on each client."""
         return model.head
 
     def train(self, lane: PersonalLane) -> None:
-        """Train the head with the body fixed, then the body with the head fixed."""
+        """Run FedRep's local training: first train only the private head (last layer), then only the shared body."""
         lane.train("private", epochs=self.head_epochs, steps=self.head_steps, batches="head")
         lane.train("shared")
 

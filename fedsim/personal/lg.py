@@ -27,5 +27,5 @@ class LgFedAvg(PersonalMethod):
     method: Literal["lg"] = "lg"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return all tensors except the head's. They stay with each client."""
+        """Return the tensors that LG-FedAvg keeps private on each client: all except those of the last layer."""
         return [name for name in model.names if name not in model.head]

@@ -31,9 +31,9 @@ class LocalOnly(PersonalMethod):
 
     @property
     def trains_offline(self) -> bool:
-        """Whether clients also train in the rounds in which they do not take part."""
+        """Whether clients keep training their private models in rounds for which they are not selected."""
         return self.every_round
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Return all tensors, because the whole model stays with each client."""
+        """Return all of the model's tensors as private, because in local-only training clients share nothing."""
         return model.names

@@ -49,7 +49,11 @@ class PFedMe(PersonalMethod):
         return {"v": params}
 
     def train(self, lane: PersonalLane) -> None:
-        """In each local step, fit the personal model to the batch, then move the client's global model toward it."""
+        """Run pFedMe's local training on the clients.
+
+        Each step fits the personal model to a batch, and then moves the client's copy of the global model toward the
+        personal model.
+        """
         mu = self.proximal_mu
         lane.state["v"] = lane.params.copy()
 
@@ -65,7 +69,7 @@ class PFedMe(PersonalMethod):
         lane.train(on_step=compute_envelope_gradient)
 
     def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return the clients' personal models, which are the ones evaluated."""
+        """Return the parameters with which pFedMe evaluates each client: those of the client's personal model."""
         return state["v"]
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:

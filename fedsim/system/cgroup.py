@@ -57,7 +57,7 @@ def _read_memory_limits(proc: Path) -> Iterator[tuple[int, Path, str]]:
 
 
 def _read_page_cache_bytes(group: Path, prefix: str) -> int:
-    """Return the bytes of cached files. They count as used, but the kernel drops them before it kills a process."""
+    """Return how many bytes of a Linux cgroup's memory usage are cached files, which the kernel can free on demand."""
     try:
         stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
     except OSError:
@@ -66,7 +66,10 @@ def _read_page_cache_bytes(group: Path, prefix: str) -> int:
 
 
 def _find_cgroup_folders(proc: Path, controller: str) -> Iterator[Path]:
-    """Yield the folders of this process's group and of its visible ancestors, for the controller `cpu` or `memory`."""
+    """Yield the folders that hold the resource limits of this process's Linux cgroup and its visible ancestors.
+
+    The controller, `cpu` or `memory`, selects the resource.
+    """
     try:
         memberships = (proc / "self" / "cgroup").read_text(errors="replace").splitlines()
         mounts = (proc / "self" / "mountinfo").read_text(errors="replace").splitlines()

@@ -22,7 +22,9 @@ MAX_NAME_BYTES = 255
 
 
 def check_path(path: Path, what: str) -> Path:
-    """Check that `path` is a valid path, whether or not it exists, and return it. `what` names its option or key.
+    """Check that `path` is a valid file system path, whether or not it exists, and return it.
+
+    `what` is the command-line option or scenario key that gave the path, for the error message.
 
     Raises
     ------

@@ -23,9 +23,10 @@ def raise_gc_threshold() -> None:
 
 @contextmanager
 def long_lived_allocations() -> Iterator[None]:
-    """Exclude all objects that exist at the end of this block from garbage collection, during the block and later.
+    """Pause garbage collection inside a `with` block, and then exempt all existing objects from future collections.
 
-    Use it around imports. A forked child then does not write to the pages of these objects, so they stay shared.
+    Use it around imports. The collector of a forked child process then does not write to the memory pages of these
+    objects, so the pages stay shared with the parent.
     """
     collecting = gc.isenabled()
     gc.disable()

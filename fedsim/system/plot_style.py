@@ -24,7 +24,7 @@ STYLE: dict[Any, Any] = {
 
 
 def set_plain_log_ticks(axis: Any) -> None:
-    """Label a logarithmic axis with plain numbers. Its default labels are TeX, which `STYLE` does not render."""
+    """Label a plot's logarithmic axis with plain numbers, because fedsim's plot style does not render TeX labels."""
 
     def format_minor_tick(value: float, _: int) -> str:
         low, high = axis.get_view_interval()

@@ -50,11 +50,11 @@ def lock_file(file: int) -> None:
     except OSError as error:
         if error.errno not in LOCKS_UNSUPPORTED:
             raise
-        _warn_without_locks(error.strerror)
+        _warn_file_locks_unsupported(error.strerror)
 
 
 @cache
-def _warn_without_locks(reason: str | None) -> None:
+def _warn_file_locks_unsupported(reason: str | None) -> None:
     logging.getLogger(__name__).warning(
         "this file system has no locks (%s); make sure that only one process writes to each run folder", reason
     )
@@ -78,7 +78,9 @@ def read_memory_ulimits() -> dict[str, int]:
 
 
 def has_files_open_for_writing() -> bool:
-    """Return whether this process has a regular file other than its standard streams open for writing.
+    """Return whether this process has a regular file open for writing, apart from its standard streams.
+
+    Return True if the platform cannot tell.
 
     True if unknown.
     """
@@ -140,7 +142,7 @@ def keep_freed_memory() -> None:
 
 
 def release_freed_memory() -> None:
-    """Return the memory that the allocator keeps for reuse to the system. Has no effect without glibc."""
+    """Give freed memory back to the operating system, instead of keeping it for reuse. Works only with glibc."""
     if sys.platform.startswith("linux") and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
         trim(0)
 
@@ -176,7 +178,7 @@ def count_oom_kills() -> int:
 
 
 def has_child_processes() -> bool:
-    """Return whether this process has a child process. True if unknown."""
+    """Return whether this process has a child process. Return True if the platform cannot tell."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # WNOWAIT leaves the exit status in place
     except ChildProcessError:
@@ -216,7 +218,7 @@ def read_peak_memory(process: int) -> int:
         return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
     if process == os.getpid():
         return read_own_peak_memory()
-    memory = _query_process(process, "memory_info")
+    memory = _call_psutil_process_method(process, "memory_info")
     return 0 if memory is None else int(memory.rss)
 
 
@@ -227,7 +229,7 @@ def read_command_line(process: int) -> str:
             return (PROC / str(process) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
             return ""
-    return " ".join(_query_process(process, "cmdline") or ())
+    return " ".join(_call_psutil_process_method(process, "cmdline") or ())
 
 
 def _has_procfs() -> bool:
@@ -242,7 +244,7 @@ def _import_psutil() -> Any:
     return psutil
 
 
-def _query_process(process: int, method: str) -> Any:
+def _call_psutil_process_method(process: int, method: str) -> Any:
     """Call the psutil method named `method` on a process. Return None if it has ended or access is denied."""
     ps = _import_psutil()
     if ps is None:

@@ -56,7 +56,7 @@ class CheckpointURL:
         return CheckpointURL(self.url.rstrip("/").rpartition("/")[0])
 
     def check_protocol(self) -> CheckpointURL:
-        """Check that the URL's protocol is supported, without contacting the store, and return this folder.
+        """Check that the URL's protocol, such as `s3`, is supported, and return `self`. No connection is made.
 
         Raises
         ------
@@ -78,7 +78,7 @@ class CheckpointURL:
         name = f".fedsim-access-{secrets.token_hex(8)}"
         try:
             with self._open_filesystem() as (files, root):
-                _make_folder(files, root)
+                _create_remote_folder(files, root)
                 files.pipe_file(f"{root}/{name}", b"test")
                 try:
                     files.ls(root)
@@ -92,7 +92,7 @@ class CheckpointURL:
             ) from error
 
     def list_names(self, kind: str = "directory") -> list[str]:
-        """Return the sorted names of the subfolders, or with `kind="file"` of the files."""
+        """Return the sorted names of the remote folder's subfolders, or of its files if `kind` is "file"."""
         with self._open_filesystem() as (files, root):
             try:
                 entries = files.ls(root, detail=True)
@@ -108,7 +108,7 @@ class CheckpointURL:
     def upload_file(self, file: Path, name: str) -> None:
         """Upload one local file to the remote folder, under the given name."""
         with self._open_filesystem() as (files, root):
-            _make_folder(files, root)
+            _create_remote_folder(files, root)
             files.put_file(str(file), f"{root}/{name}")
 
     def download_file(self, name: str, file: Path) -> None:
@@ -124,7 +124,7 @@ class CheckpointURL:
         return digests
 
     def download(self, folder: Path, prefix: str = "") -> None:
-        """Download the files whose names begin with `prefix` into a local folder."""
+        """Download the remote folder's files whose names begin with `prefix` into a local folder."""
         with self._open_filesystem() as (files, root):
             for path in files.ls(root, detail=False):
                 name = path.rpartition("/")[2]
@@ -159,8 +159,11 @@ def _resolve_filesystem(url: str) -> tuple[Any, str]:
     return files, root
 
 
-def _make_folder(files: Any, root: str) -> None:
-    """Create a folder, but never a bucket, which `makedirs` of an object store would create if it is missing."""
+def _create_remote_folder(files: Any, root: str) -> None:
+    """Create a folder in remote storage, such as S3. If its bucket does not exist, do nothing.
+
+    The check is needed because fsspec's `makedirs` would create the missing bucket.
+    """
     bucket = root.partition("/")[0]  # empty on file systems with absolute paths
     if not bucket or files.exists(bucket):
         files.makedirs(root, exist_ok=True)

@@ -27,26 +27,28 @@ _ALLOWED = {
 }
 
 
-class _Unpickler(pickle.Unpickler):
-    """Rejects every class and function that is not needed to rebuild an array, before it can be called."""
+class _RestrictedUnpickler(pickle.Unpickler):
+    """An unpickler for untrusted files, which allows only the classes and functions that rebuild NumPy arrays."""
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return an allowed class or function, or raise UnpicklingError."""
+        """Return the class or function that a pickle refers to. Raise UnpicklingError if it is not allowed."""
         allowed = _ALLOWED.get((module, name))
         if allowed is None:
-            raise pickle.UnpicklingError(f"the pickle refers to {module}.{name}; only arrays are allowed")
+            raise pickle.UnpicklingError(f"the pickle refers to {module}.{name}; for safety, only arrays are allowed")
         return allowed
 
 
 def load_safe_pickle(content: bytes) -> Any:
-    """Return the content of a pickle, with Python 2 strings as bytes. A bad pickle can raise any exception.
+    """Load an untrusted pickle that contains only plain data and NumPy arrays, without running its code.
+
+    Python 2 strings are loaded as bytes. A malformed pickle can raise any exception.
 
     >>> load_safe_pickle(pickle.dumps({"a": [1, 2.5]}))
     {'a': [1, 2.5]}
     """
-    return _Unpickler(io.BytesIO(content), encoding="bytes").load()
+    return _RestrictedUnpickler(io.BytesIO(content), encoding="bytes").load()
 
 
 def decode_pickle_key(key: object) -> str:
-    """Return a dict key as a string. Keys written by Python 2 are loaded as bytes."""
+    """Convert a key of an unpickled dict to a string. Keys that Python 2 pickled are loaded as bytes."""
     return key.decode("latin1") if isinstance(key, bytes) else str(key)

@@ -58,8 +58,11 @@ class StopSignals:
         if not self._is_deferred:
             raise Stopped(signum)
 
-    def _defer_dropped_signal(self, unraisable: sys.UnraisableHookArgs) -> None:
-        """Defer a signal that arrived inside a finalizer, where Python discards exceptions."""
+    def _defer_signal_from_finalizer(self, unraisable: sys.UnraisableHookArgs) -> None:
+        """Remember a stop signal, such as Ctrl-C, that arrived during a `__del__` method, so that it is raised later.
+
+        Python discards exceptions inside such methods, so the signal would otherwise be lost.
+        """
         if isinstance(unraisable.exc_value, Stopped):
             self._is_deferred = True
         else:
@@ -75,7 +78,7 @@ class StopSignals:
         if outermost:
             self._received, self._is_deferred = None, False
             handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _is_sighup_ignored()]
-            self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_dropped_signal
+            self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_signal_from_finalizer
             self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in handled}
         try:
             yield
@@ -110,7 +113,10 @@ class StopSignals:
                 self.raise_deferred_signal()
 
     def raise_deferred_signal(self) -> None:
-        """Raise a deferred signal now. Call this inside a `defer_signals` block at a point where stopping is safe."""
+        """Raise `Stopped` now if a stop signal, such as Ctrl-C, arrived while signals were being delayed.
+
+        Call this inside a `defer_signals` block, at a point where stopping is safe.
+        """
         if self._is_deferred and self._received is not None:
             self._is_deferred = False
             raise Stopped(self._received)

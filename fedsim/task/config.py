@@ -63,16 +63,20 @@ class LearningTask:
         for index, name in enumerate(self.metric_names):
             if name in self.metric_names[:index]:
                 yield f"metrics.{index}", f"the metric {name} is listed twice; remove the duplicate"
-        yield from self._find_metric_mismatches()
+        yield from self._find_metrics_unsuited_to_loss()
 
-    def _find_metric_mismatches(self) -> Iterator[tuple[str, str]]:
+    def _find_metrics_unsuited_to_loss(self) -> Iterator[tuple[str, str]]:
         for index, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.model_output_kind not in (*metric.supported_output_kinds, "any"):
                 actual, wanted = (
                     _TASK_NAMES[self.loss.model_output_kind],
                     " or ".join(_TASK_NAMES[kind] for kind in metric.supported_output_kinds),
                 )
-                yield f"metrics.{index}", f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}"
+                yield (
+                    f"metrics.{index}",
+                    f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}; "
+                    "choose another metric or another loss",
+                )
 
     def fill_defaults(self, targets: TargetSpec) -> LearningTask:
         """Return a copy of the task in which a missing loss or missing metrics are set to the defaults for the targets.
@@ -90,6 +94,6 @@ class LearningTask:
             for name in (loss.default_metric_names or choose_default_loss(targets).default_metric_names)
         )
         task = LearningTask(loss=loss, metrics=defaults if self.metrics is None else self.metrics)
-        for key, message in task._find_metric_mismatches():
+        for key, message in task._find_metrics_unsuited_to_loss():
             raise ScenarioError(f"task.{key}: {message}")
         return task

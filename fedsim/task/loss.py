@@ -108,9 +108,10 @@ class Loss(ABC):
         return type(self).compute_fisher_scores is not Loss.compute_fisher_scores
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor | None:
-        """Return values whose squared gradients sum to the Fisher information E_{y ~ p} (grad log p)^2.
+        """Transform the model's output so that autograd can compute the diagonal Fisher information from it.
 
-        p is the distribution that the output predicts. Return None if the loss has no such closed form.
+        The squared gradients of the returned values with respect to a parameter sum to E_{y ~ p} (grad log p)^2, where
+        p is the distribution that the model predicts. Return None if the loss has no such closed form.
         """
         return None
 
@@ -152,7 +153,11 @@ class MaskableLoss(Loss):
         return (self.compute_per_example(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
 
     def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Weight each example of a batch by its number of unmasked tokens, and keep the sum of the batch's weights."""
+        """Return per-example loss weights under which all unmasked tokens of a batch count equally.
+
+        Each weight in `scale` is multiplied by the example's number of unmasked tokens. The weights are then
+        normalized, so that their sum in each batch is unchanged.
+        """
         if not are_token_sequences(y[0]):
             return scale
         shares = self.compute_example_weights(y.flatten(0, 1)).view(y.shape[:2])

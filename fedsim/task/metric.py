@@ -74,12 +74,12 @@ class TaskMetric(ABC):
         """
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        """Combine the statistics of two batches. By default they are added."""
+        """Merge the statistics, such as sums and counts, that a metric collected on two batches (by default, add)."""
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
     @abstractmethod
     def value(self, totals: BatchStatistics) -> float:
-        """Return the metric from the combined statistics of all batches."""
+        """Compute the metric's final value from the statistics, such as sums and counts, of all evaluated batches."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,7 +103,7 @@ def predict_labels(output: Tensor, y: Tensor) -> Tensor:
 
 
 def to_float_arrays(*values: float | Sequence[float] | Tensor) -> BatchStatistics:
-    """Return numbers, or tensors of them, as float64 arrays."""
+    """Convert each argument, a number or a tensor, to a float64 array, the format of a metric's batch statistics."""
     return tuple(
         np.asarray(value.detach().cpu() if hasattr(value, "detach") else value, np.float64) for value in values
     )

@@ -51,14 +51,15 @@ RENAME_ADVICE = "rename it, or give it an attribute `name`"
 
 def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class that lets `task.loss` select a user's loss function or class."""
-    call, options = _make_function_factory(extension_point, plugin_ref)
+    call, options = _make_loss_or_metric_factory(extension_point, plugin_ref)
     output_kind = getattr(plugin_ref.target, "answers", getattr(plugin_ref.target, "model_output_kind", "any"))
     if output_kind not in get_args(OutputKind):
         raise build_mismatch_error(
             extension_point,
             plugin_ref,
-            f"has answers = {output_kind!r}; this attribute (or `model_output_kind`) names the kind of model output, "
-            f"and must be one of {', '.join(get_args(OutputKind))}",
+            f"has answers = {output_kind!r}, which is invalid; a custom loss's attribute `answers` (or "
+            "`model_output_kind`) says what the model predicts, and must be one of "
+            f"{', '.join(get_args(OutputKind))}",
         )
 
     def compute_per_example(self: Any, output: Tensor, y: Tensor) -> Tensor:
@@ -66,11 +67,11 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
             if needs_reshape and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
-                return _to_per_example_losses(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
+                return _require_one_value_per_example(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
             result = self.call(output, y)
             if needs_reshape and tuple(getattr(result, "shape", ())) != (len(y),):
                 result = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
-        return _to_per_example_losses(plugin_ref, result, len(y))
+        return _require_one_value_per_example(plugin_ref, result, len(y))
 
     def hash_internal_state(self: Any) -> dict[str, bytes]:
         owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
@@ -79,7 +80,7 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
     methods = {
         "compute_per_example": compute_per_example,
-        "call": _make_guarded_property(call, plugin_ref, "call"),
+        "call": _make_error_reporting_property(call, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
         "model_output_kind": output_kind,
     }
@@ -87,17 +88,23 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
 
 class CustomLoss(MaskableLoss):
-    """A custom loss. The model gets as many outputs as the default loss for the targets would need."""
+    """The base class of the configs that wrap a user's loss function, so that a scenario can train with it.
+
+    The model gets as many output units as it would with fedsim's default loss for the dataset.
+    """
 
     model_output_kind = "any"
     is_custom = True
 
     def count_output_units(self, targets: TargetSpec) -> int:
-        """Return the number of output units that the default loss for these targets would need."""
+        """Return the number of output units of a model that trains with a user's loss function.
+
+        It is the number that fedsim's default loss for these targets would need.
+        """
         return choose_default_loss(targets).count_output_units(targets)
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return None: any targets are accepted, because only the user's function knows which it supports."""
+        """Return None (no error), because fedsim cannot check which targets a user's loss function supports."""
         return None
 
     def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
@@ -142,13 +149,15 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
     }
     if all(callable(getattr(metric_class, name, None)) for name in ("update", "compute", "reset")):
         options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
-        methods |= _build_torchmetrics_methods(plugin_ref)
+        methods |= _wrap_torchmetrics_metric(plugin_ref)
     elif all(callable(getattr(metric_class, name, None)) for name in ("measure", "value")):
         options, _ = read_plugin_options(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
-        methods |= _build_accumulator_methods(plugin_ref, metric_class)
+        methods |= _wrap_custom_metric_class(plugin_ref, metric_class)
     else:
-        call, options = _make_function_factory(extension_point, plugin_ref)
-        methods |= _build_mean_metric(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
+        call, options = _make_loss_or_metric_factory(extension_point, plugin_ref)
+        methods |= _wrap_per_example_metric(plugin_ref) | {
+            "call": _make_error_reporting_property(call, plugin_ref, "call")
+        }
     return build_plugin_config(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
 
 
@@ -159,9 +168,9 @@ class CustomMetric(TaskMetric):
 
 
 def move_to_device(part: Part, device: str) -> Part:
-    """Return a loss or a metric whose tensors, such as class weights, are on `device`.
+    """Move the tensors of a loss or metric, such as class weights, to `device`, and return the loss or metric.
 
-    A custom one is copied, because the main process may go on using the original on the CPU.
+    A user's loss or metric is copied first, because the main process may still use the original on the CPU.
     """
     if not isinstance(part, CustomLoss | CustomMetric):
         return part
@@ -197,10 +206,14 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
     return move_tensors(copy.deepcopy(user_object))
 
 
-def _make_function_factory(
+def _make_loss_or_metric_factory(
     extension_point: ExtensionPoint, plugin_ref: PluginRef
 ) -> tuple[Callable[[Any], Any], tuple[PluginOption, ...]]:
-    """Return a factory that builds a custom loss or metric function from its config, and that function's options."""
+    """Validate a user's loss or metric, and return (factory, options) for it.
+
+    The factory takes the plugin's config and returns a function of outputs and targets. The options are the arguments
+    that a scenario may set.
+    """
     target = plugin_ref.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
@@ -221,8 +234,8 @@ def _make_function_factory(
     return lambda self: lambda output, y: target(output, y, **self.options()), options
 
 
-def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
-    """Return a cached property whose exceptions are reported with the user's file and line."""
+def _make_error_reporting_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
+    """Return a cached property that calls the plugin code `make`, and reports its errors with their file and line."""
 
     def create_guarded(self: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):
@@ -233,7 +246,7 @@ def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, na
     return cached
 
 
-def _to_per_example_losses(plugin_ref: PluginRef, result: Any, count: int) -> Tensor:
+def _require_one_value_per_example(plugin_ref: PluginRef, result: Any, count: int) -> Tensor:
     import torch
 
     if not isinstance(result, torch.Tensor) or result.shape != (count,):
@@ -243,19 +256,23 @@ def _to_per_example_losses(plugin_ref: PluginRef, result: Any, count: int) -> Te
     return result
 
 
-def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
+def _wrap_per_example_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
         with running_user_code(str(plugin_ref.text)):
             result = self.call(output, y)
-        values = _to_per_example_losses(plugin_ref, result, len(y))
+        values = _require_one_value_per_example(plugin_ref, result, len(y))
         return np.asarray(values.detach().double().sum().item()), np.asarray(float(len(y)))
 
     return {"measure": measure, "value": MeanMetric.value}
 
 
-def _build_accumulator_methods(plugin_ref: PluginRef, metric_class: type) -> dict[str, Any]:
-    """Return the methods that wrap a user's metric class, which has `measure`, `value` and optionally `add`."""
-    inner = _make_guarded_property(
+def _wrap_custom_metric_class(plugin_ref: PluginRef, metric_class: type) -> dict[str, Any]:
+    """Return, by name, the methods through which fedsim calls a user's metric class.
+
+    The user's class computes statistics per batch in `measure`, optionally merges them in `add`, and computes the final
+    result in `value`.
+    """
+    inner = _make_error_reporting_property(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
         plugin_ref,
         "inner",
@@ -279,8 +296,11 @@ def _build_accumulator_methods(plugin_ref: PluginRef, metric_class: type) -> dic
     return {"inner": inner, "measure": measure, "add": add, "value": value}
 
 
-def _build_torchmetrics_methods(plugin_ref: PluginRef) -> dict[str, Any]:
-    """Return the methods that wrap a torchmetrics metric. The metric receives all batches at the end, in order."""
+def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
+    """Return, by name, the methods through which fedsim evaluates a torchmetrics metric.
+
+    They collect the outputs and targets of all batches in order, and then pass them to the metric at once.
+    """
 
     def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
         is_float = np.full(

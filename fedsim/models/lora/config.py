@@ -64,7 +64,10 @@ class Lora:
 
     @property
     def updates_base_weights(self) -> bool:
-        """Whether the server changes the frozen base weights, so that the adapter alone is not the trained model."""
+        """Whether the server also changes the pretrained weights, as in FedEx-LoRA.
+
+        If so, the LoRA adapter alone does not describe the trained model.
+        """
         return self.method_implementation.updates_base_weights
 
 

@@ -32,7 +32,7 @@ def get_factor_suffix(factor: Factor) -> str:
 
 
 def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
-    """Return the indices of the tensors that are not trained in a round, because RoLoRA alternates between factors."""
+    """Return the indices of the LoRA tensors that are frozen in a round. RoLoRA trains A and B in alternate rounds."""
     factor = None if lora is None else lora.method_implementation.get_paused_factor(round)
     if factor is None:
         return frozenset()
@@ -78,7 +78,7 @@ class AdapterLayout:
 
     @cached_property
     def base_shapes(self) -> tuple[tuple[int, ...], ...]:
-        """The shape of each pretrained weight matrix that the server changes, as FedEx-LoRA does."""
+        """The shapes of the pretrained weight matrices that the server corrects under FedEx-LoRA. Empty otherwise."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL_BUFFER_NAME))
 
@@ -90,7 +90,9 @@ class AdapterLayout:
             yield b.astype(np.float64), a.astype(np.float64)
 
     def iterate_factor_updates(self, updates: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield the changes of each layer's LoRA factors B and A, given flat updates. A frozen factor gives zeros.
+        """Split flat model updates into the changes of the LoRA factors B and A, and yield one pair per layer.
+
+        The change of a frozen factor is zero.
 
         Any leading axes of `updates` are kept.
         """
@@ -100,7 +102,10 @@ class AdapterLayout:
             yield tensors[layer + get_factor_suffix("B")], tensors[layer + get_factor_suffix("A")]
 
     def iterate_base_residuals(self, params: Array) -> Iterator[Array]:
-        """Yield each layer's accumulated change to its pretrained weight (FedEx-LoRA), as a view of a flat model."""
+        """Yield, for each LoRA layer, the sum of the corrections that FedEx-LoRA has made to its pretrained weight.
+
+        Each matrix is a view into the flat parameter vector `params`.
+        """
         buffers = Layout(self.layout.buffers.names, self.layout.buffers.shapes).split_into_views(
             params[self.layout.size :]
         )

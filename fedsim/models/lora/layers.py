@@ -51,16 +51,18 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     try:
         from peft import LoraConfig, inject_adapter_in_model
     except ImportError as error:
-        raise ScenarioError(f"model.lora: needs peft; run pip install 'fedsim-lab[huggingface]' ({error})") from error
-    if any(_is_adapted(layer) for layer in module.modules()):
+        raise ScenarioError(
+            f"model.lora: needs the package peft; run pip install 'fedsim-lab[huggingface]' ({error})"
+        ) from error
+    if any(_has_lora_adapter(layer) for layer in module.modules()):
         raise ScenarioError("model.lora: the module already has LoRA layers; remove them, or remove `lora`")
-    trained = [part for name in (*head, *lora.train) for part in _find_trained_modules(module, name)]
+    trained = [part for name in (*head, *lora.train) for part in _find_fully_trained_modules(module, name)]
     inside_head = {id(layer) for part in trained for layer in part.modules()}
-    targets = _resolve_targets(module, lora, inside_head)
+    targets = _resolve_target_layers(module, lora, inside_head)
     matched = {
         name: layer
         for name, layer in module.named_modules()
-        if any(_matches_target(name, target) for target in targets)
+        if any(_layer_name_matches_target(name, target) for target in targets)
     }
     alpha: Any = int(lora.alpha) if float(lora.alpha).is_integer() else lora.alpha  # peft accepts both.
     config = LoraConfig(
@@ -69,7 +71,7 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
         lora_dropout=lora.dropout,
         target_modules=targets,
         exclude_modules=[name for name, layer in matched.items() if id(layer) in inside_head] or None,
-        fan_in_fan_out=any(map(_is_transposed, matched.values())),
+        fan_in_fan_out=any(map(_stores_weight_transposed, matched.values())),
     )
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer.
@@ -84,17 +86,17 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
         if lora.updates_base_weights:
             # float32, because a round's change would be rounded away in 16 bits.
             layer.base_layer.register_buffer(RESIDUAL_BUFFER_NAME, torch.zeros(layer.out_features, layer.in_features))
-            layer.base_layer.register_forward_hook(_add_residual)
+            layer.base_layer.register_forward_hook(_add_fedex_residual_to_output)
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoderLayer):
             # In eval mode this layer reads the base weights directly and would skip the adapters, unless it has a hook.
-            layer.register_forward_pre_hook(_do_nothing_hook)
+            layer.register_forward_pre_hook(_disable_fast_path_hook)
     return config
 
 
 def iterate_adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the name and the peft module of every layer that has a LoRA adapter, in the module's order."""
-    return ((name, layer) for name, layer in module.named_modules() if _is_adapted(layer))
+    return ((name, layer) for name, layer in module.named_modules() if _has_lora_adapter(layer))
 
 
 def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
@@ -120,33 +122,36 @@ def merge_adapters(module: nn.Module) -> None:
                 @ layer.lora_A[PEFT_ADAPTER_NAME].weight
             )
             change = change + getattr(base, RESIDUAL_BUFFER_NAME, 0.0)
-            weight = base.weight.float() + (change.T if _is_transposed(base) else change)
+            weight = base.weight.float() + (change.T if _stores_weight_transposed(base) else change)
         plain = copy(base)
         plain._parameters = {**base._parameters, "weight": nn.Parameter(weight.to(base.weight.dtype), False)}
         plain._buffers = {key: value for key, value in base._buffers.items() if key != RESIDUAL_BUFFER_NAME}
         plain._forward_hooks = type(base._forward_hooks)(
-            (key, hook) for key, hook in base._forward_hooks.items() if hook is not _add_residual
+            (key, hook) for key, hook in base._forward_hooks.items() if hook is not _add_fedex_residual_to_output
         )
         parent, _, key = name.rpartition(".")
         setattr(module.get_submodule(parent), key, plain)
     vars(module).pop("peft_config", None)
 
 
-def _add_residual(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+def _add_fedex_residual_to_output(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
     residual = layer.get_buffer(RESIDUAL_BUFFER_NAME)
     return output + nn.functional.linear(inputs[0].to(residual.dtype), residual).to(output.dtype)
 
 
-def _do_nothing_hook(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-    """Do nothing. Any hook makes `nn.TransformerEncoderLayer` avoid its fast path, which would skip the adapters."""
+def _disable_fast_path_hook(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    """An empty forward pre-hook that keeps LoRA adapters active in `nn.TransformerEncoderLayer`.
+
+    A layer without hooks takes PyTorch's fast path in evaluation mode, which would skip the adapters.
+    """
 
 
-def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]) -> list[str]:
+def _resolve_target_layers(module: nn.Module, lora: Lora, inside_head: Collection[int]) -> list[str]:
     """Return the names of the layers that get a LoRA adapter. Reject targets that are not linear layers."""
     layers = {name: layer for name, layer in module.named_modules() if name and id(layer) not in inside_head}
     # MultiheadAttention reads the weight of its `out_proj` without calling it, so an adapter would have no effect.
     bypassed = {id(layer.out_proj) for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
-    linear = [name for name, layer in layers.items() if _is_linear(layer) and id(layer) not in bypassed]
+    linear = [name for name, layer in layers.items() if _is_linear_layer(layer) and id(layer) not in bypassed]
     linear_names = ", ".join(dict.fromkeys(map(_shorten_layer_name, linear)))
     advice = (
         f"the model's linear layers are {linear_names}"
@@ -157,25 +162,30 @@ def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]
         output_layer = getattr(module, "get_output_embeddings", lambda: None)()
         targets = [name for name in linear if layers[name] is not output_layer]
     else:
-        targets = list(lora.targets or _find_default_targets(module))
+        targets = list(lora.targets or _find_default_target_layers(module))
     if not targets:
-        raise ScenarioError(f"model.lora.targets: name the layers that get an adapter; {advice}")
-    if missing := [target for target in targets if not any(_matches_target(name, target) for name in layers)]:
+        raise ScenarioError(f"model.lora.targets: no layer is selected; name the layers that get an adapter; {advice}")
+    if missing := [
+        target for target in targets if not any(_layer_name_matches_target(name, target) for name in layers)
+    ]:
         if fully_trained := [
-            target for target in missing if any(_matches_target(name, target) for name, _ in module.named_modules())
+            target
+            for target in missing
+            if any(_layer_name_matches_target(name, target) for name, _ in module.named_modules())
         ]:
             raise ScenarioError(
-                f"model.lora.targets: {fully_trained[0]!r} is already trained in full; remove it from `targets`"
+                f"model.lora.targets: {fully_trained[0]!r} is already trained in full, as part of the task head or of "
+                "`lora.train`, so it cannot have an adapter; remove it from `targets`"
             )
         raise ScenarioError(f"model.lora.targets: no layer matches {', '.join(map(repr, missing))}; {advice}")
     for name, layer in layers.items():
-        if name not in linear and any(_matches_target(name, target) for target in targets):
+        if name not in linear and any(_layer_name_matches_target(name, target) for target in targets):
             what = "never called by its attention layer" if id(layer) in bypassed else f"of type {type(layer).__name__}"
             raise ScenarioError(f"model.lora.targets: {name} is {what}, so it cannot have an adapter; {advice}")
     return targets
 
 
-def _find_default_targets(module: nn.Module) -> list[str]:
+def _find_default_target_layers(module: nn.Module) -> list[str]:
     """Return peft's default LoRA target layers for a Hugging Face architecture. Other modules have no default."""
     from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as DEFAULT_TARGETS
 
@@ -183,15 +193,15 @@ def _find_default_targets(module: nn.Module) -> list[str]:
     return next((list(DEFAULT_TARGETS[kind]) for kind in kinds if kind in DEFAULT_TARGETS), [])
 
 
-def _find_trained_modules(module: nn.Module, wanted: str) -> list[nn.Module]:
-    matches = [layer for name, layer in module.named_modules() if _matches_target(name, wanted)]
+def _find_fully_trained_modules(module: nn.Module, wanted: str) -> list[nn.Module]:
+    matches = [layer for name, layer in module.named_modules() if _layer_name_matches_target(name, wanted)]
     if not matches:
         known = ", ".join(name for name, _ in module.named_children())
         raise ScenarioError(f"model.lora.train: no module matches {wanted!r}; the top-level modules are {known}")
     return matches
 
 
-def _matches_target(name: str, target: str) -> bool:
+def _layer_name_matches_target(name: str, target: str) -> bool:
     return name == target or name.endswith(f".{target}")
 
 
@@ -201,15 +211,15 @@ def _shorten_layer_name(name: str) -> str:
     return ".".join(parts[-2:]) if parts[-1].isdigit() else parts[-1]
 
 
-def _is_adapted(layer: nn.Module) -> bool:
+def _has_lora_adapter(layer: nn.Module) -> bool:
     return "lora_A" in layer._modules and "base_layer" in layer._modules
 
 
-def _is_linear(layer: nn.Module) -> bool:
-    return isinstance(layer, nn.Linear) or _is_transposed(layer)
+def _is_linear_layer(layer: nn.Module) -> bool:
+    return isinstance(layer, nn.Linear) or _stores_weight_transposed(layer)
 
 
-def _is_transposed(layer: nn.Module) -> bool:
+def _stores_weight_transposed(layer: nn.Module) -> bool:
     """Return whether a layer is GPT-2's `Conv1D`, a linear layer that stores its weight transposed."""
     from transformers.pytorch_utils import Conv1D
 

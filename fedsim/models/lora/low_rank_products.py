@@ -31,7 +31,7 @@ def sum_products(left: Vector, right: Vector) -> Vector:
     >>> sum_products(np.array([[[2.0], [0.0]], [[0.0], [2.0]]]), np.array([[[1.0, 1.0]], [[3.0, -3.0]]])).tolist()
     [[2.0, 2.0], [6.0, -6.0]]
     """
-    return matmul_reproducibly(*_concatenate_factors(left, right))
+    return matmul_reproducibly(*_concatenate_low_rank_factors(left, right))
 
 
 def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
@@ -39,7 +39,7 @@ def compute_squared_norm_of_sum(left: Vector, right: Vector) -> float:
 
     If the total rank is low, the norm is computed from the factors, without forming the sum.
     """
-    wide, tall = _concatenate_factors(left, right)
+    wide, tall = _concatenate_low_rank_factors(left, right)
     (m, rank), n = wide.shape, tall.shape[1]
     if rank * (m + n) < m * n:
         # Rounding can make the result negative. `maximum` keeps NaN, unlike `max`.
@@ -61,7 +61,7 @@ def compute_inner_products(left: Vector, right: Vector, *, crossed: bool = False
     With `crossed`, entry (i, j) is the inner product of `left[i] @ right[j]` and `left[j] @ right[i]`.
     """
     count, _, rank = left.shape
-    wide, tall = _concatenate_factors(left, right)
+    wide, tall = _concatenate_low_rank_factors(left, right)
     products, step = np.empty((count, count)), max(1, _MAX_GRAM_ENTRIES // (count * rank * rank))
     for first in range(0, count, step):
         part = slice(first * rank, (first + step) * rank)
@@ -71,7 +71,7 @@ def compute_inner_products(left: Vector, right: Vector, *, crossed: bool = False
     return products
 
 
-def _concatenate_factors(left: Vector, right: Vector) -> tuple[Vector, Vector]:
+def _concatenate_low_rank_factors(left: Vector, right: Vector) -> tuple[Vector, Vector]:
     """Concatenate low-rank factors along the rank axis, so that one matrix product gives the sum of their products."""
     count, m, rank = left.shape
     return left.swapaxes(0, 1).reshape(m, count * rank), right.reshape(count * rank, right.shape[2])

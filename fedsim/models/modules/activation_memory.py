@@ -26,12 +26,15 @@ def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
     with torch.no_grad(), _ActivationSizeRecorder(x) as recorder:
         output = module(x)
     # TorchScript hides its operations, so the output is counted separately.
-    largest: int = max(recorder.largest, *map(_count_bytes, _find_tensors([x, output])))
+    largest: int = max(recorder.largest, *map(_count_tensor_bytes, _find_nested_tensors([x, output])))
     return LIVE_TENSORS * -(-largest // len(x))
 
 
 class _ActivationSizeRecorder(TorchFunctionMode):
-    """Records the size of the largest tensor that depends on the input. Other tensors do not grow with the batch."""
+    """Records the size of the largest activation in a forward pass, to estimate the memory that a batch needs.
+
+    Only tensors that are computed from the input count, because other tensors do not grow with the batch size.
+    """
 
     def __init__(self, x: Tensor) -> None:
         super().__init__()
@@ -46,20 +49,20 @@ class _ActivationSizeRecorder(TorchFunctionMode):
         kwargs: Mapping[str, object] | None = None,
     ) -> object:
         result = func(*args, **(kwargs or {}))
-        if any(tensor in self._derived for tensor in _find_tensors([args, kwargs])):
-            for tensor in _find_tensors(result):
+        if any(tensor in self._derived for tensor in _find_nested_tensors([args, kwargs])):
+            for tensor in _find_nested_tensors(result):
                 self._derived[tensor] = True
-                self.largest = max(self.largest, _count_bytes(tensor))
+                self.largest = max(self.largest, _count_tensor_bytes(tensor))
         return result
 
 
-def _find_tensors(value: object) -> Iterator[Tensor]:
+def _find_nested_tensors(value: object) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _find_tensors(item)
+            yield from _find_nested_tensors(item)
 
 
-def _count_bytes(tensor: Tensor) -> int:
+def _count_tensor_bytes(tensor: Tensor) -> int:
     return tensor.numel() * tensor.element_size() if tensor.layout == torch.strided else 0

@@ -43,7 +43,7 @@ class AttributeSnapshot:
                 elif name not in digests:
                     current[name] = value
                 elif current_digests.get(name) != digests[name]:
-                    current[name] = self._copy(value)
+                    current[name] = self._copy_attribute_value(value)
 
     def _hash_mutable_attributes(self, attributes: dict[str, Any]) -> dict[str, bytes]:
         """Return hashes of the module attributes that could be changed in place, such as lists and user objects."""
@@ -59,13 +59,13 @@ class AttributeSnapshot:
         return {
             name: copy.copy(value)
             if name in BUILTIN_MODULE_ATTRIBUTES
-            else self._copy(value)
+            else self._copy_attribute_value(value)
             if name in digests
             else value
             for name, value in attributes.items()
         }
 
-    def _copy(self, value: Any) -> Any:
+    def _copy_attribute_value(self, value: Any) -> Any:
         try:
             return copy.deepcopy(value, dict(self._by_identity))
         except Exception:  # A tensor inside an autograd graph cannot be copied.

@@ -32,7 +32,10 @@ _CONSTANTS_ATTRIBUTE = "_fedsim_constant_buffers"
 
 
 def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
-    """Return the names and shapes of the buffers that are stored with the model, given the value of `model.buffers`."""
+    """Return the names and shapes of the buffers, such as BatchNorm statistics, that are part of the model's state.
+
+    `mode` is the scenario's setting `model.buffers`: `average`, `local` or `frozen`.
+    """
     buffers = [(name, tensor) for name, _, _, tensor in _find_model_buffers(module, mode)]
     return Buffers(
         tuple(name for name, _ in buffers),
@@ -44,7 +47,7 @@ def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
 
 
 def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
-    """Mark constant buffers that cannot be averaged (sparse or non-finite ones), so that they are not aggregated.
+    """Exclude a module's constant buffers from aggregation if they cannot be averaged (sparse or non-finite ones).
 
     The module must be in training mode. A forward pass on the batch `x` shows which of these buffers are constant. A
     running minimum that starts at infinity changes in that pass, so it remains part of the model.
@@ -88,10 +91,10 @@ def set_training_mode(module: nn.Module, mode: str) -> None:
 
 def find_running_norm_layers(module: nn.Module) -> list[nn.Module]:
     """Return the normalization layers that are in training mode and update running statistics."""
-    return [part for part in module.modules() if part.training and _tracks_statistics(part)]
+    return [part for part in module.modules() if part.training and _tracks_running_statistics(part)]
 
 
-def _tracks_statistics(part: nn.Module) -> bool:
+def _tracks_running_statistics(part: nn.Module) -> bool:
     # TorchScript replaces the class of a layer, but keeps its attributes.
     return isinstance(part, _NormBase | torch.jit.ScriptModule) and bool(getattr(part, "track_running_stats", False))
 
@@ -150,9 +153,9 @@ class ModuleBuffers:
         return _decode_buffer(rows.reshape(-1, *initial.shape), initial)
 
     def find_changed(self, before: Tensor) -> list[str]:
-        """Return the names of the buffers that differ from the flat vector `before`.
+        """Return the names of the module's buffers that have changed since they were saved in the flat vector `before`.
 
-        Buffers that are not part of that vector are compared with their initial values.
+        Buffers that the vector omits, such as non-persistent ones, are compared with their initial values.
         """
         parts = torch.split(before, [initial.numel() for _, _, _, initial in self._stored])
         changed = [
@@ -182,7 +185,10 @@ class ModuleBuffers:
 
 
 def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
-    """Convert a buffer to float32 for aggregation. Integers and float64 become differences from the initial value."""
+    """Convert a module's buffer to float32, so that it can be aggregated.
+
+    An integer or float64 buffer is encoded as its difference from its initial value, so that constants stay exact.
+    """
     if current.dtype in DIRECTLY_STORED_DTYPES:
         return current.float()
     if current.dtype == initial.dtype and current.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
@@ -191,7 +197,10 @@ def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
 
 
 def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
-    """Convert a buffer's stored float32 values back to its own dtype, adding the initial value where needed."""
+    """Convert a module's buffer from the float32 form in which it is aggregated back to its original dtype.
+
+    An integer or float64 buffer is encoded as a difference, so its initial value is added back.
+    """
     if initial.dtype in DIRECTLY_STORED_DTYPES:
         return part.to(initial.dtype)
     if initial.dtype in _WIDE_INTEGERS:
@@ -203,7 +212,10 @@ def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:
 
 
 def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
-    """Yield (full name, layer, attribute name, tensor) for each buffer that is stored with the model's parameters."""
+    """Yield the buffers that are part of the model's state, such as BatchNorm statistics.
+
+    Each item is (full name, layer, attribute name, tensor).
+    """
     # FedEx-LoRA's change to a pretrained weight is part of the model in every mode, and comes last.
     for name, layer, key, tensor in sorted(
         _iterate_buffers(module), key=lambda entry: entry[2] == RESIDUAL_BUFFER_NAME

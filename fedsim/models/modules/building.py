@@ -42,7 +42,7 @@ def build_model(
     tokens: bool = False,
     fields: InputFields | None = None,
 ) -> nn.Module:
-    """Build the PyTorch module of a model config, and return it in training mode.
+    """Build the PyTorch module that a model config describes, and return it in training mode.
 
     `tokens` means that the examples are integers, and `fields` that an example is a row that holds a dict of arrays.
 
@@ -64,14 +64,14 @@ def build_model(
             module = config.build_module(input_shape, num_classes)
     except RuntimeError as error:  # A tensor would have more than 2^63 entries.
         raise CapacityError(f"model: {config.name} is too large: {error}") from error
-    _check_size(config, module)
+    _check_model_fits_memory(config, module)
     # `to_empty` would import sympy for meta tensors, which takes half a second in every process.
     zeros = {name: torch.zeros(value.shape, dtype=value.dtype) for name, value in module.named_parameters()}
     module.load_state_dict(zeros, assign=True)
     return module
 
 
-def _check_size(config: Model, module: nn.Module) -> None:
+def _check_model_fits_memory(config: Model, module: nn.Module) -> None:
     """Reject a model that is too large for the available memory, before the system kills the process."""
     count = sum(value.numel() for value in list_trainable_parameters(module))
     limit, name = find_memory_limit()
@@ -138,9 +138,9 @@ def _build_seeded_module(
             ):  # The file uses the parameter names from before adapters are added.
                 load_initial_weights(module, config.initial_weights_source)
             add_adapters(module, lora, config.find_head_modules(module))
-    if lines := [f"model: {config.name}: {line}" for line in _check_trainable(module)]:
+    if lines := [f"model: {config.name}: {line}" for line in _find_reasons_not_trainable(module)]:
         raise ScenarioError("\n".join(lines))
-    _check_size(config, module)
+    _check_model_fits_memory(config, module)
     if config.initial_weights_source is not None and lora is None:
         load_initial_weights(module, config.initial_weights_source)
     set_training_mode(module, config.buffer_mode)
@@ -162,13 +162,13 @@ def _materialize_lazy_layers(module: nn.Module, example: torch.Tensor) -> None:
             module.eval()(example)  # In training mode, batch normalization rejects a single example.
 
 
-def _check_trainable(module: nn.Module) -> Iterator[str]:
+def _find_reasons_not_trainable(module: nn.Module) -> Iterator[str]:
     """Yield the reasons why a module cannot be trained."""
     for name, value in module.named_parameters():
         if isinstance(value, UninitializedParameter):
-            yield f"the shape of the lazy parameter {name} is still unknown after a forward pass on one example"
+            yield f"the shape of the lazy parameter {name} is unknown after a forward pass; use or remove its layer"
         elif value.device.type != "cpu":
-            yield f"{name} is on {value.device}; build the module on the CPU and set `engine.device`"
+            yield f"the parameter {name} is on {value.device}; build the module on the CPU and set `engine.device`"
         elif value.requires_grad and value.dtype != torch.float32:
             yield f"{name} is {str(value.dtype).removeprefix('torch.')}, but must be float32; call .float()"
     if not any(value.requires_grad for value in module.parameters()):

@@ -30,7 +30,7 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
         return values.reshape(-1)
 
     if x.is_cuda and any(isinstance(chunk_size, nn.RNNBase) for chunk_size in module.modules()):
-        return _compute_by_autograd(compute_scores, weights, x)
+        return _compute_fisher_by_autograd(compute_scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = compute_scores(weights, x[0]).numel()
     chunk_size = max(
@@ -44,12 +44,12 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
         except torch.OutOfMemoryError:
             raise
         except RuntimeError:  # torch.func cannot transform this module
-            return _compute_by_autograd(compute_scores, weights, x)
+            return _compute_fisher_by_autograd(compute_scores, weights, x)
         total += torch.cat([jacobians[name].square().sum((0, 1)).flatten() for name in weights]).double()
     return total
 
 
-def _compute_by_autograd(
+def _compute_fisher_by_autograd(
     compute_scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
 ) -> Tensor:
     """Compute the diagonal Fisher information with one backward pass for each example and model output.

@@ -45,9 +45,10 @@ def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple
 
 
 def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors and arrays in an attribute, also inside containers, unregistered modules and user objects.
+    """Yield (name, tensor) for the tensors that a module's attribute holds outside of parameters and buffers.
 
-    `seen` holds the objects to skip by id, and gains those that are visited.
+    The search includes NumPy arrays, and looks inside containers, unregistered modules and user objects. `seen` holds
+    the objects that were already visited, by id, and is updated.
     """
     if id(value) in seen or isinstance(value, str | int | float | None):
         return

@@ -41,7 +41,7 @@ def seed_from_key(key: int, device: torch.device = CPU) -> None:
 
 
 def was_reseeded(key: int) -> bool:
-    """Return whether torch's global generator was seeded again after `seed_from_key(key)`."""
+    """Return whether other code, such as a user's model, has reseeded PyTorch since fedsim seeded it with `key`."""
     return torch.default_generator.initial_seed() != key % 2**63
 
 

@@ -24,14 +24,14 @@ def enable_checkpointing(module: nn.Module) -> None:
     ------
     ScenarioError : the module has no such blocks.
     """
-    if not _enable_in_blocks(module):
+    if not _enable_block_checkpointing(module):
         raise ScenarioError(
             "client.gradient_checkpointing: the model has no blocks to recompute; put its layers into an nn.ModuleList "
             "or an nn.Sequential, or remove this key"
         )
 
 
-def _enable_in_blocks(module: Any) -> bool:
+def _enable_block_checkpointing(module: Any) -> bool:
     """Turn on gradient checkpointing in a module and its children. Return whether any block is checkpointed."""
     if getattr(module, "supports_gradient_checkpointing", False):
         # The reentrant form does not work with `torch.autograd.grad`.
@@ -46,7 +46,7 @@ def _enable_in_blocks(module: Any) -> bool:
         if is_container and _is_checkpointable_block(child):
             child.forward, has_blocks = MethodType(_forward_with_checkpoint, child), True
         else:
-            has_blocks |= _enable_in_blocks(child)
+            has_blocks |= _enable_block_checkpointing(child)
     return has_blocks
 
 
@@ -73,12 +73,12 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         and key != RESIDUAL_BUFFER_NAME  # FedEx-LoRA's residual is large, and training never changes it.
     ]
     return checkpoint(
-        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_saved_buffers(buffers))
+        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_pre_forward_buffers(buffers))
     )
 
 
 @contextmanager
-def _using_saved_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
+def _using_pre_forward_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
     """Use saved copies of the buffers while activations are recomputed, so that BatchNorm updates only once."""
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:

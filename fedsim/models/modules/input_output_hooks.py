@@ -22,9 +22,11 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> None:
-    """Add hooks that let a module take a dict of inputs, and that extract the logits from its output.
+    """Add hooks that let fedsim call a module with one input tensor and get one tensor of logits back.
 
-    `fields` describes how the dict is packed into one tensor. It is None if the input is a plain tensor.
+    This supports modules that take named inputs, such as `input_ids` and `attention_mask`, or that return an object
+    with `.logits`. `fields` describes how the named inputs are concatenated into one tensor. It is None if the module
+    takes a plain tensor.
 
     Raises
     ------
@@ -37,14 +39,16 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None) -> Non
     original = getattr(module, "_orig_mod", module)  # torch.compile hides the signature and the class.
     if fields is not None:
         module.register_forward_pre_hook(
-            _UnpackInputsHook(fields, _choose_keyword_inputs(original, fields)), with_kwargs=True
+            _UnpackDictInputsHook(fields, _find_forward_keyword_names(original, fields)), with_kwargs=True
         )
     if type(original) is nn.Sequential or not type(original).__module__.startswith("torch."):
         module.register_forward_hook(_extract_logits, with_kwargs=True)
 
 
 def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
-    """Split a batch of packed rows into a dict of input tensors, and trim padding beyond the longest sequence.
+    """Split a batch tensor into a model's named inputs, such as `input_ids` and `attention_mask`.
+
+    Each row of `x` holds the concatenated inputs of one example. Padding beyond the longest sequence is removed.
 
     >>> from fedsim.core.input_fields import InputField
     >>> both = InputFields(tuple(InputField(name, (3,), "int64") for name in ("input_ids", "attention_mask")), True)
@@ -66,13 +70,13 @@ def unpack_dict_inputs(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
 def has_dynamic_padding(module: nn.Module) -> bool:
     """Return whether a module trims padding per batch, so that its sequence length varies between batches."""
     return any(
-        isinstance(hook, _UnpackInputsHook) and hook.fields.padded for hook in module._forward_pre_hooks.values()
+        isinstance(hook, _UnpackDictInputsHook) and hook.fields.padded for hook in module._forward_pre_hooks.values()
     )
 
 
 @dataclass(frozen=True)
-class _UnpackInputsHook:
-    """A forward pre-hook that converts a packed input tensor back to a dict of named inputs.
+class _UnpackDictInputsHook:
+    """A forward pre-hook that splits one concatenated tensor into a model's named inputs, such as `input_ids`.
 
     The inputs listed in `keywords` become keyword arguments. If `keywords` is None, the module gets the whole dict.
     """
@@ -89,7 +93,7 @@ class _UnpackInputsHook:
         return (), {name: tensors[name] for name in self.keywords} | kwargs
 
 
-def _choose_keyword_inputs(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
+def _find_forward_keyword_names(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
     """Return the names of the inputs that a module's `forward` takes as keywords, or None if it takes one dict."""
     parameters = inspect.signature(module.forward).parameters.values()
     named = [

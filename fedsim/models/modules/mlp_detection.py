@@ -25,7 +25,7 @@ def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     the batch `x` and on its first example, because the graph does not show gradient hooks.
     """
     try:
-        steps = _trace_layers(module)
+        steps = _trace_mlp_layers(module)
     except Exception:  # An MLP can be traced. Any other problem is reported when the module runs.
         return False
     if steps is None:
@@ -37,10 +37,10 @@ def is_plain_mlp(module: nn.Module, x: Tensor) -> bool:
     traced_ids = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
     if traced_ids != [id(value) for value in module.parameters() if value.requires_grad]:
         return False  # The order differs, a layer is used twice, or some parameters are frozen.
-    return all(_equals_traced_layers(module, layers, part) for part in (x, x[:1]))
+    return all(_module_matches_traced_mlp(module, layers, part) for part in (x, x[:1]))
 
 
-def _equals_traced_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
+def _module_matches_traced_mlp(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
     originals = [value for layer in layers for value in (layer.weight, layer.bias)]
     copies = [value.detach().requires_grad_() for value in originals]  # The same values without their hooks.
     h = x.flatten(1)
@@ -50,18 +50,18 @@ def _equals_traced_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor)
         h = functional.linear(h.relu() if depth else h, weight, bias)
     output = module(x)
     return torch.equal(output, h) and all(
-        map(torch.allclose, _compute_gradients(output, originals), _compute_gradients(h, copies))
+        map(torch.allclose, _compute_weight_gradients(output, originals), _compute_weight_gradients(h, copies))
     )
 
 
-def _compute_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, ...]:
+def _compute_weight_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, ...]:
     return torch.autograd.grad(output.square().sum(), weights, allow_unused=True, materialize_grads=True)
 
 
-def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
+def _trace_mlp_layers(module: nn.Module) -> list[nn.Linear | None] | None:
     """Trace a module, and return its linear layers in order, with None for each ReLU. Return None if it is no MLP."""
     if isinstance(module, nn.Linear):
-        return [module] if _is_plain_layer(module, nn.Linear) else None
+        return [module] if _is_exact_type_without_hooks(module, nn.Linear) else None
     graph = trace(module)
     parts = dict(module.named_modules())
     steps: list[nn.Linear | None] = []
@@ -69,21 +69,21 @@ def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
         part = parts[node.target] if node.op == "call_module" else None
         if node.op in ("placeholder", "output") or node.target in _SHAPE_OPS | _IDENTITY_OPS:
             continue
-        if isinstance(part, nn.Linear) and _is_plain_layer(part, nn.Linear) and part.bias is not None:
+        if isinstance(part, nn.Linear) and _is_exact_type_without_hooks(part, nn.Linear) and part.bias is not None:
             steps.append(part)
-        elif (part is not None and _is_plain_layer(part, nn.ReLU)) or node.target in _RELU_OPS:
+        elif (part is not None and _is_exact_type_without_hooks(part, nn.ReLU)) or node.target in _RELU_OPS:
             steps.append(None)
         elif not (_is_flatten_node(node, part) and not steps) and not (
-            part is not None and _is_plain_layer(part, nn.Identity)
+            part is not None and _is_exact_type_without_hooks(part, nn.Identity)
         ):
             return None
     return steps
 
 
 def _is_flatten_node(node: fx.Node, part: nn.Module | None) -> bool:
-    return node.target in _FLATTEN_OPS if part is None else _is_plain_layer(part, nn.Flatten)
+    return node.target in _FLATTEN_OPS if part is None else _is_exact_type_without_hooks(part, nn.Flatten)
 
 
-def _is_plain_layer(part: nn.Module, kind: type[nn.Module]) -> bool:
+def _is_exact_type_without_hooks(part: nn.Module, kind: type[nn.Module]) -> bool:
     """Return whether a layer has exactly the type `kind` and no hooks."""
     return type(part) is kind and not (part._forward_hooks or part._forward_pre_hooks or part._backward_hooks)

@@ -17,7 +17,7 @@ from fedsim.task import Loss
 
 
 def describe_model(config: Model, module: nn.Module) -> str:
-    """Return a model's name for messages. For a custom model, add the FILE:LINE of its `forward` or its factory."""
+    """Return a model's name for error messages. For a custom model, add the file and line where it is defined."""
     if not isinstance(config, PluginConfig):
         return config.name
     if isinstance(module, ScriptModule):  # Its `forward` is compiled, and is not an attribute of the class.
@@ -78,6 +78,6 @@ def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:
     """
     if changed := " and ".join(find_changed_names(before, loss.hash_internal_state())):
         raise ScenarioError(
-            f"task.loss: {loss.kind} changes {changed} with every batch, and other workers would not see the change; "
-            "use a loss that keeps no state"
+            f"task.loss: {loss.kind} changes {changed} with every batch; each worker process has its own copy of this "
+            "state, so results would depend on the number of workers; use a loss that keeps no state"
         )

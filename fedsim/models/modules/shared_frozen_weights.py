@@ -66,7 +66,7 @@ def share_frozen_parameters(
     if sum(value.nbytes for value in frozen.values()) < MIN_SHARED_MODEL_BYTES:
         return {}
     try:
-        segment, names = _find_or_create_segment(frozen)
+        segment, names = _find_or_create_shared_memory(frozen)
         private = segment.map_tensors() if writable else None
     except OSError:  # Sharing only saves memory, so a limit on files or mappings does not stop the run.
         return {}
@@ -92,7 +92,7 @@ class SharedMemorySegment:
     """
 
     def __init__(self, file: int, key: str, frozen: Mapping[str, Tensor]) -> None:
-        self.key, self._file, self._offsets = key, file, _compute_offsets(frozen)
+        self.key, self._file, self._offsets = key, file, _compute_parameter_byte_offsets(frozen)
         self._types = {name: (value.dtype, value.shape) for name, value in frozen.items()}
         weakref.finalize(self, os.close, file)
         self._copies = {"cpu": self.map_tensors()}
@@ -106,7 +106,7 @@ class SharedMemorySegment:
         }
 
     def get_tensor(self, name: str, device: torch.device) -> Tensor:
-        """Return a shared frozen parameter on a device. It is copied to each device once per process."""
+        """Return a frozen parameter from shared memory, on `device`. Each process copies it to a device only once."""
         copies = self._copies.setdefault(str(device), {})
         if name not in copies:
             copies[name] = self._copies["cpu"][name].to(device)
@@ -124,7 +124,10 @@ class SharedMemorySegment:
 
 
 def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
-    """Return the large, plain frozen parameters that are not views of a trainable parameter or of a buffer."""
+    """Return, by name, the frozen parameters of a module that can be moved to memory shared between processes.
+
+    They must be large, dense CPU tensors that are not views of a trainable parameter or of a buffer.
+    """
     changing = (*(value for value in module.parameters() if value.requires_grad), *module.buffers())
     storages = {value.untyped_storage().data_ptr() for value in changing if value.layout == torch.strided}
     return {
@@ -138,8 +141,11 @@ def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
     }
 
 
-def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return each parameter's byte offset in shared memory. Alignment is kept, because it can affect MKL's rounding."""
+def _compute_parameter_byte_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return the byte offset at which each frozen parameter is stored in a shared memory segment.
+
+    Each parameter keeps its original memory alignment, because alignment can affect rounding in Intel's MKL.
+    """
     offsets, end = {}, 0
     for name, value in frozen.items():
         offsets[name] = end + (value.data_ptr() - end) % _ALIGNMENT
@@ -147,29 +153,34 @@ def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
     return offsets
 
 
-def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[SharedMemorySegment, list[str]]:
+def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedMemorySegment, list[str]]:
     """Find a shared memory segment that holds most of the given parameters, or create one.
 
     Return the segment and the names of the parameters that it holds.
     """
-    signature = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
+    signature = (
+        [(name, value.dtype, value.shape) for name, value in frozen.items()],
+        _compute_parameter_byte_offsets(frozen),
+    )
     key, total = sha256(repr(signature).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
-    with _lock_marker_folder() as folder:
-        for segment in _list_segments(key, frozen, folder):
+    with _lock_shared_memory_registry() as folder:
+        for segment in _list_shared_memory_segments(key, frozen, folder):
             names = segment.find_equal_parameters(frozen)
             if (
                 2 * sum(frozen[name].nbytes for name in names) > total
             ):  # Otherwise it is another model with these shapes.
                 break
         else:
-            segment, names = SharedMemorySegment(_write_file(key, frozen), key, frozen), [*frozen]
+            segment, names = SharedMemorySegment(_write_weights_to_memory_file(key, frozen), key, frozen), [*frozen]
         if folder is not None and segment not in _segments:
             segment.write_marker_file(folder)
         _segments.add(segment)
     return segment, names
 
 
-def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[SharedMemorySegment]:
+def _list_shared_memory_segments(
+    key: str, frozen: Mapping[str, Tensor], folder: Path | None
+) -> Iterator[SharedMemorySegment]:
     """Yield the shared memory segments that may hold a model's frozen parameters.
 
     The segments of this process come first, followed by those of other processes.
@@ -185,12 +196,12 @@ def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) 
                 yield SharedMemorySegment(os.open(path, os.O_RDONLY | os.O_CLOEXEC), key, frozen)
 
 
-def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
+def _write_weights_to_memory_file(key: str, frozen: Mapping[str, Tensor]) -> int:
     """Write frozen parameters into a new anonymous file for sharing, and return its file descriptor."""
     seals = hasattr(os, "memfd_create")
     flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING if seals else 0
     with open(os.memfd_create(f"fedsim-frozen-{key}", flags), "wb") if seals else tempfile.TemporaryFile() as file:
-        for name, offset in _compute_offsets(frozen).items():
+        for name, offset in _compute_parameter_byte_offsets(frozen).items():
             file.seek(offset)
             file.write(_view_as_bytes(frozen[name]).data)
         file.flush()
@@ -202,10 +213,11 @@ def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
 
 
 @contextmanager
-def _lock_marker_folder() -> Iterator[Path | None]:
-    """Lock and yield the folder in which processes announce their shared memory. Yield None if it is unavailable.
+def _lock_shared_memory_registry() -> Iterator[Path | None]:
+    """Lock and yield the folder whose files tell other processes where to find frozen weights in shared memory.
 
-    The folder is locked, so that processes that start together create only one segment.
+    The lock ensures that processes that start together create only one shared copy. Yield None if the folder is
+    unavailable.
     """
     if not hasattr(os, "memfd_create"):
         yield None

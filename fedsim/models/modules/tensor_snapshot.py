@@ -49,7 +49,7 @@ def are_tensors_equal(one: Tensor, other: Tensor) -> bool:
 
 
 def perturb_weights(weights: Sequence[Tensor]) -> None:
-    """Add small, reproducible noise to weights in place, before gradients are checked.
+    """Add small, reproducible noise to a model's weights in place, to prepare for a test of its gradients.
 
     Without the noise, a layer that starts at zero would make the gradients of earlier layers zero.
     """

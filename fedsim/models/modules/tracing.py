@@ -18,10 +18,10 @@ def trace(module: nn.Module) -> fx.Graph:
     model at that time, so its calls are passed on.
     """
     with _TRACING:
-        return _ThreadTracer().trace(module)
+        return _SingleThreadFxTracer().trace(module)
 
 
-class _ThreadTracer(fx.Tracer):
+class _SingleThreadFxTracer(fx.Tracer):
     """A torch.fx tracer that records only the calls made by the thread that created it."""
 
     def __init__(self) -> None:

@@ -39,7 +39,7 @@ def can_export_as_adapter(config: Model, module: nn.Module) -> bool:
 
 
 def _find_fully_trained_layers(config: Model, module: nn.Module) -> set[str]:
-    """Return the names of the layers, such as a classifier head, that are trained in full beside the LoRA adapters."""
+    """Return the names of the layers, such as a classifier head, whose own weights train in a LoRA run."""
     lora = find_lora(config)
     assert lora is not None, "only a model with `lora` has an adapter"
     patterns = [*config.find_head_modules(module), *lora.train]

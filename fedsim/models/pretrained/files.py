@@ -75,7 +75,7 @@ def find_model_files(path: str, folder: str, revision: str | None, *, with_code:
     ScenarioError : there is no such model, or it cannot be downloaded.
     """
     if not is_folder_path(path, folder):
-        return _download(path, revision, with_code)
+        return _download_from_hub(path, revision, with_code)
     directory = resolve_path(path, folder).absolute()
     for problem in check_model_folder(directory):
         raise ScenarioError(f"model.path: {problem}")
@@ -83,7 +83,7 @@ def find_model_files(path: str, folder: str, revision: str | None, *, with_code:
 
 
 @cache  # All runs of a study use the same commit, and the hub is asked once.
-def _download(name: str, revision: str | None, with_code: bool) -> ModelFiles:
+def _download_from_hub(name: str, revision: str | None, with_code: bool) -> ModelFiles:
     from huggingface_hub import snapshot_download, try_to_load_from_cache
     from huggingface_hub.errors import RevisionNotFoundError
 

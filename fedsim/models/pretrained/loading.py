@@ -69,7 +69,7 @@ def load_config(model: PretrainedOptions) -> PreTrainedConfig:
     ScenarioError : the configuration cannot be read, needs remote code, or its architecture lacks the head.
     """
     config: PreTrainedConfig = _load_pretrained(model, "AutoConfig", "configuration")
-    heads = [head for head in _HEAD_CLASSES if _has_head(config, head)]
+    heads = [head for head in _HEAD_CLASSES if _architecture_supports_head(config, head)]
     if model.head not in heads and not (model.trust_remote_code and hasattr(config, "auto_map")):
         advice = f"use {' or '.join(heads)}" if heads else "use another model"
         raise ScenarioError(f"model.head: {model.path} ({config.model_type}) cannot be used for {model.head}; {advice}")
@@ -90,7 +90,7 @@ def find_pad_id(config: PreTrainedConfig) -> int:
 
 
 def load_tokenizer(model: PretrainedOptions) -> PreTrainedTokenizerBase:
-    """Return the model's tokenizer. Raise ScenarioError if it has none."""
+    """Load the tokenizer of a pretrained Hugging Face model. Raise ScenarioError if the model has none."""
     tokenizer: PreTrainedTokenizerBase = _load_pretrained(model, "AutoTokenizer", "tokenizer")
     if len(tokenizer) <= len(tokenizer.all_special_ids):  # Without its files, transformers makes an empty one.
         raise ScenarioError(f"model.path: {model.path} has no tokenizer; save one there with `save_pretrained`")
@@ -98,7 +98,7 @@ def load_tokenizer(model: PretrainedOptions) -> PreTrainedTokenizerBase:
 
 
 def load_image_processor(model: PretrainedOptions) -> BaseImageProcessor:
-    """Return the model's image processor. Raise ScenarioError if it has none."""
+    """Load the image processor of a pretrained Hugging Face model. Raise ScenarioError if the model has none."""
     processor: BaseImageProcessor = _load_pretrained(model, "AutoImageProcessor", "image processor")
     return processor
 
@@ -118,7 +118,9 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
     module, report = _load_pretrained(model, _HEAD_CLASSES[model.head][0], "weights", **options)
     if hasattr(module.config, "use_cache"):
         module.config.use_cache = False  # The cache of keys and values only helps generation.
-    head = _find_head(model, module, {*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])})
+    head = _find_task_head_layers(
+        model, module, {*report["missing_keys"], *(entry[0] for entry in report["mismatched_keys"])}
+    )
     setattr(module, HEAD_NAMES_ATTRIBUTE, head)
     if model.train == "head":
         module.requires_grad_(False)
@@ -170,7 +172,7 @@ def _load_pretrained(model: PretrainedOptions, loader: str, what: str, **options
         raise ScenarioError(f"model.path: the {what} of {model.path} cannot be loaded: {reason}") from error
 
 
-def _has_head(config: PreTrainedConfig, head: str) -> bool:
+def _architecture_supports_head(config: PreTrainedConfig, head: str) -> bool:
     if type(config) not in getattr(transformers, _HEAD_CLASSES[head][1]):
         return False
     # transformers also has this head for encoders such as BERT, but they would see the token that they must predict.
@@ -178,10 +180,13 @@ def _has_head(config: PreTrainedConfig, head: str) -> bool:
     return head != "causal_lm" or not is_encoder
 
 
-def _find_head(
+def _find_task_head_layers(
     model: PretrainedOptions, module: PreTrainedModel, newly_initialized: Collection[str]
 ) -> tuple[str, ...]:
-    """Return the names of a model's task head layers, including a pooler whose weights are newly initialized."""
+    """Return the names of the layers that form a pretrained model's task head, such as its classifier.
+
+    A pooling layer, such as BERT's pooler, is included if it has no pretrained weights.
+    """
     outer = {name: layer for name, layer in module.named_children() if layer is not module.base_model}
     head = [name for name, layer in outer.items() if next(layer.parameters(), None) is not None]
     weights = dict(module.named_parameters())
@@ -189,7 +194,7 @@ def _find_head(
     if lacking := [name for name in inner if ".pooler." not in name]:
         raise ScenarioError(
             f"model.path: {model.path} lacks {len(lacking)} of the weights that its config.json describes, such as "
-            f"{lacking[0]}, or has them in another shape"
+            f"{lacking[0]}, or has them in another shape; download or save the model again"
         )
     if model.head == "causal_lm" and model.train != "head":  # This head is pretrained, so LoRA leaves it frozen.
         head = [

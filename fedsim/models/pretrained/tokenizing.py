@@ -26,7 +26,7 @@ _POSITIONS_AFTER_PADDING = frozenset(
 
 @dataclass(frozen=True)
 class TokenizedRows:
-    """The token ids and the targets of some texts, without padding.
+    """A list of tokenized texts, one per row, with their prediction targets and without padding.
 
     Attributes
     ----------
@@ -49,7 +49,7 @@ class TextEncoder:
     """
 
     def __init__(self, model: HuggingFace, max_length: int | None) -> None:
-        positions = _count_token_positions(load_config(model).get_text_config())
+        positions = _get_max_sequence_length(load_config(model).get_text_config())
         self._tokenizer = load_tokenizer(model)
         limit = min(self._tokenizer.model_max_length, positions)
         if max_length is not None and max_length > limit:
@@ -70,19 +70,21 @@ class TextEncoder:
     def encode_documents(self, texts: Sequence[str]) -> TokenizedRows:
         """Tokenize texts for next-token prediction. Each gets an end-of-sequence token, and no token is masked."""
         rows = [self._remove_end_token(row) + self._end for row in self._tokenize(texts)]
-        return self._join_pairs([[] for _ in rows], rows)
+        return self._join_prompts_and_responses([[] for _ in rows], rows)
 
     def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> TokenizedRows:
         """Tokenize prompts followed by their responses. Only the tokens of a response count in the loss."""
         if not self._uses_chat_template:
             endings = [row + self._end for row in self._tokenize(responses, special_tokens=False)]
-            return self._join_pairs([self._remove_end_token(row) for row in self._tokenize(prompts)], endings)
-        starts, ends = zip(*map(self._format_chat, prompts, responses), strict=True)
-        return self._join_pairs(
+            return self._join_prompts_and_responses(
+                [self._remove_end_token(row) for row in self._tokenize(prompts)], endings
+            )
+        starts, ends = zip(*map(self._apply_chat_template, prompts, responses), strict=True)
+        return self._join_prompts_and_responses(
             self._tokenize(starts, special_tokens=False), self._tokenize(ends, special_tokens=False)
         )
 
-    def _format_chat(self, prompt: str, response: str) -> tuple[str, str]:
+    def _apply_chat_template(self, prompt: str, response: str) -> tuple[str, str]:
         """Apply the chat template to a prompt and a response. Return the text before the response, and the rest."""
         question = {"role": "user", "content": prompt}
         format_turns = self._tokenizer.apply_chat_template
@@ -93,7 +95,9 @@ class TextEncoder:
             start
         ) else f"{response}{self._tokenizer.eos_token or ''}"
 
-    def _join_pairs(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> TokenizedRows:
+    def _join_prompts_and_responses(
+        self, prompts: Sequence[list[int]], responses: Sequence[list[int]]
+    ) -> TokenizedRows:
         pairs = [
             truncate_prompt_and_response(prompt, response, self.max_length)
             for prompt, response in zip(prompts, responses, strict=True)
@@ -117,7 +121,7 @@ class TextEncoder:
         return row[:-1] if self._end and row[-1:] == self._end else row
 
 
-def _count_token_positions(config: PreTrainedConfig) -> int:
+def _get_max_sequence_length(config: PreTrainedConfig) -> int:
     """Return the length of the longest sequence for which the model has position embeddings."""
     positions: int = getattr(config, "max_position_embeddings", None) or 0
     if positions <= 0:

@@ -52,7 +52,10 @@ class AdaBelief(UpdateTransform):
     def apply(
         self, state: MomentsWithStepCount, update: Vector, server: ServerStepInfo
     ) -> tuple[MomentsWithStepCount, Vector]:
-        """Divide the bias-corrected first moment by the square root of the bias-corrected second moment."""
+        """Take one AdaBelief step on the aggregated update, and return the new state and the rescaled update.
+
+        The result is the bias-corrected first moment divided by the square root of the bias-corrected second moment.
+        """
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         # s, from the new m

@@ -40,11 +40,14 @@ class Adagrad(UpdateTransform):
     """The initial value of every entry of the sum of squares."""
 
     def init(self, params: Parameters) -> Moments:
-        """Return FedAdagrad's initial state: zero momentum, and the sum of squared updates at `initial`."""
+        """Return FedAdagrad's initial state: the momentum is zero, and the sum of squared updates is `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
-        """Update the momentum and the sum of squared updates, and divide the momentum by the root of that sum."""
+        """Take one FedAdagrad step on the aggregated update, and return the new state and the rescaled update.
+
+        The result is the momentum divided by the square root of the sum of all squared updates so far.
+        """
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = state.second + update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

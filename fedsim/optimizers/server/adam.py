@@ -46,7 +46,10 @@ class Adam(UpdateTransform):
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters | int) -> Moments:
-        """Return a first moment of zero and a second moment of `initial`. `params` may also be the model's size."""
+        """Return FedAdam's initial state: the first moment is zero, and the second is set to the option `initial`.
+
+        `params` is the model's parameter vector, or its length.
+        """
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.full(size, self.initial))
 

@@ -29,14 +29,19 @@ from fedsim.core.server_optimizer import Parameters, ServerStepInfo, UpdateTrans
 
 @dataclass(frozen=True)
 class AmplifyState:
-    """The model's parameters at the start of the current amplification period."""
+    """The state of the server optimizer `amplify`: the global model at the start of the current period of rounds.
+
+    At the end of the period, the optimizer scales up the model's change since that start.
+    """
 
     origin: Parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class Amplify(UpdateTransform):
-    """Multiply the model's total change over each period by a factor (Wang & Ji 2022).
+    """A server optimizer that, every `period` rounds, scales up the model's change over those rounds by `factor`.
+
+    Wang and Ji (2022) propose it for clients that are available only periodically.
 
     >>> transform, x = Amplify(period=2, factor=3.0), np.zeros(1, np.float32)
     >>> state, update = transform.apply(transform.init(x), np.array([1.0]), ServerStepInfo(1, x))
@@ -51,15 +56,19 @@ class Amplify(UpdateTransform):
     """The amplification factor; 1 has no effect."""
 
     def init(self, params: Parameters) -> AmplifyState:
-        """Record the initial parameters as the start of the first amplification period."""
+        """Return the optimizer's initial state: the initial model, from which the first period's change is measured."""
         return AmplifyState(params)
 
-    def _begin_period(self, state: AmplifyState, server: ServerStepInfo) -> AmplifyState:
+    def _save_model_at_period_start(self, state: AmplifyState, server: ServerStepInfo) -> AmplifyState:
         return AmplifyState(server.params) if (server.round - 1) % self.period == 0 else state
 
     def apply(self, state: AmplifyState, update: Vector, server: ServerStepInfo) -> tuple[AmplifyState, Vector]:
-        """Return the update unchanged, or add the amplified change of the whole period if this round ends one."""
-        state = self._begin_period(state, server)
+        """Return the new state and the server update, which is enlarged in every `period`-th round.
+
+        In such a round, the update makes the model's total change over the last `period` rounds `factor` times as
+        large. In other rounds, the update is unchanged.
+        """
+        state = self._save_model_at_period_start(state, server)
         if server.round % self.period or server.lr == 0:  # also avoids dividing by a rate of 0
             return state, update
         change = server.params.astype(np.float64) - state.origin
@@ -67,8 +76,12 @@ class Amplify(UpdateTransform):
         return state, self.factor * update + (self.factor - 1) * change / server.lr
 
     def apply_without_update(self, state: AmplifyState, server: ServerStepInfo) -> tuple[AmplifyState, Vector | None]:
-        """Handle a round without an update. If the round ends a period, still amplify that period's change."""
-        state = self._begin_period(state, server)
+        """Return the new state and the server update for a round in which no client update was aggregated.
+
+        In every `period`-th round, the update still scales the model's change over the last `period` rounds by
+        `factor`. Otherwise the update is None.
+        """
+        state = self._save_model_at_period_start(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):
             return state, None
         return self.apply(state, np.zeros(len(server.params)), server)

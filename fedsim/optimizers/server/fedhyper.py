@@ -28,7 +28,10 @@ from fedsim.core.server_optimizer import Parameters, ServerStepInfo, UpdateTrans
 
 @dataclass(frozen=True)
 class FedHyperState:
-    """FedHyper-G's factor on the server learning rate, and the previous aggregated update (at first zeros)."""
+    """The state of the server optimizer FedHyper-G, which adapts the server's learning rate.
+
+    It holds the current multiplier of the learning rate, and the previous aggregated update (at first zeros).
+    """
 
     rate: float
     last: Vector
@@ -49,11 +52,14 @@ class FedHyper(UpdateTransform):
     """The learning rate factor stays between 1/bound and bound; 1 has no effect."""
 
     def init(self, params: Parameters) -> FedHyperState:
-        """Return the initial state, with a learning rate factor of 1 and no previous update."""
+        """Return FedHyper-G's initial state: a learning rate multiplier of 1, and zeros as the previous update."""
         return FedHyperState(1.0, np.zeros(len(params)))
 
     def apply(self, state: FedHyperState, update: Vector, server: ServerStepInfo) -> tuple[FedHyperState, Vector]:
-        """Add the inner product of this update and the previous one to the learning rate factor, and apply it."""
+        """Adapt FedHyper-G's learning rate multiplier, and return the new state and the update times that multiplier.
+
+        The multiplier grows by the inner product of this round's aggregated update and the previous one.
+        """
         agreement = np.sum(update * state.last)  # the rounding of @ depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
         return FedHyperState(rate, update), rate * update

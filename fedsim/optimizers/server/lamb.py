@@ -59,7 +59,10 @@ class Lamb(UpdateTransform):
     def apply(
         self, state: MomentsWithStepCount, update: Vector, server: ServerStepInfo
     ) -> tuple[MomentsWithStepCount, Vector]:
-        """Compute Adam's direction and scale it to the norm of each tensor."""
+        """Take one LAMB step on the aggregated update, and return the new state and the rescaled update.
+
+        For each parameter tensor, Adam's update direction is rescaled to the norm of that tensor's weights.
+        """
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.moments.second + (1 - self.beta2) * update**2  # u

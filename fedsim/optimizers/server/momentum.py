@@ -35,7 +35,7 @@ class Momentum(UpdateTransform):
     """The momentum coefficient."""
 
     def init(self, params: Parameters | int) -> Moments:
-        """Return a momentum buffer of zeros. `params` may also be the number of parameters."""
+        """Return FedAvgM's initial state, a momentum buffer of zeros, given the parameter vector or its length."""
         size = len(params) if isinstance(params, np.ndarray) else params
         return Moments(np.zeros(size), np.zeros(0))
 

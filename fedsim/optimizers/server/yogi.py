@@ -42,7 +42,7 @@ class Yogi(UpdateTransform):
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters) -> Moments:
-        """Return FedYogi's initial state: a first moment of zero, and a second moment of `initial`."""
+        """Return FedYogi's initial state: the first moment is zero, and the second is set to the option `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:

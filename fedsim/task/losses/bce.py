@@ -33,7 +33,10 @@ class Bce(ElementwiseLoss):
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return an error message if the targets have masked entries or more than two classes, and None otherwise."""
+        """Return an error message if binary cross-entropy cannot be used with the dataset's targets, or else None.
+
+        The targets must have at most two classes and no masked entries.
+        """
         if targets.has_masked_targets:
             return "bce cannot leave out targets of -100; use token_cross_entropy, with two outputs per position"
         if targets.num_classes > 2:
@@ -41,9 +44,9 @@ class Bce(ElementwiseLoss):
         return None
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(p (1 - p)) z for logits z and p = sigmoid(z). Its squared gradient is the Fisher information.
+        """Transform binary logits into values whose squared gradients are the diagonal Fisher information.
 
-        The square root is detached from the graph.
+        The value for a logit z is sqrt(p (1 - p)) z with p = sigmoid(z). The square root is detached from the graph.
         """
         probability = output.detach().sigmoid()
         return (probability * (1.0 - probability)).sqrt() * output

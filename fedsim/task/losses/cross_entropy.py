@@ -64,9 +64,10 @@ class CrossEntropy(Loss):
         return -((logs * onehot).sum(1) * scale).sum()
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(p) log p for each class probability p. Its squared gradients sum to the Fisher information.
+        """Transform logits into values from which autograd computes the diagonal Fisher information.
 
-        The square root is detached from the graph.
+        The value for a class with probability p is sqrt(p) log p, with the square root detached from the graph. The
+        squared gradients of these values sum to the Fisher information.
         """
         import torch
 

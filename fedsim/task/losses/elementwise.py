@@ -26,7 +26,10 @@ class ElementwiseLoss(Loss):
         """Return the loss of each element, for outputs and targets of the same shape and dtype."""
 
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return each example's loss, averaged over its elements. Outputs and targets must have equally many."""
+        """Return each example's loss, averaged over the components of its target.
+
+        The outputs and the targets must have the same number of elements.
+        """
         return self.compute_elementwise(*self.reshape_for_metrics(output, y)).reshape(len(y), -1).mean(1)
 
     def count_output_units(self, targets: TargetSpec) -> int:
@@ -34,7 +37,7 @@ class ElementwiseLoss(Loss):
         return targets.size
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return None, because an elementwise loss accepts any targets. Class labels are treated as numbers."""
+        """Return None (no error), because an elementwise loss works with any targets. Labels are treated as numbers."""
         return None
 
     def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

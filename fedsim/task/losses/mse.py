@@ -23,7 +23,10 @@ class Mse(ElementwiseLoss):
         return (output - y).square()
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
-        """Return the output itself. Its squared gradient is the Fisher information of a unit-variance Gaussian."""
+        """Return the values whose squared gradients are the diagonal Fisher information under the squared error.
+
+        These are the model's outputs themselves, because this loss corresponds to a Gaussian with unit variance.
+        """
         return output
 
     def compute_loss_and_gradient(

@@ -45,7 +45,7 @@ class Auroc(TaskMetric):
         )
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        """Concatenate the outputs and the targets of two batches."""
+        """Concatenate the model outputs and the targets of two batches, because AUROC is computed over all examples."""
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
     def value(self, totals: BatchStatistics) -> float:

@@ -33,9 +33,9 @@ class F1(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Count each label's true positives, predicted positives and actual positives in a batch.
+        """Count each label's true positives, predicted positives and actual positives in a batch, for the F1 score.
 
-        A fourth value is 1 if the outputs are class scores, and 0 if they are binary logits.
+        The result ends with a flag, which is 1 if the model outputs class scores and 0 if it outputs binary logits.
         """
         import torch
 

@@ -24,7 +24,7 @@ class Perplexity(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes",)
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Return the sum of cross-entropies, and how many tokens there are."""
+        """Return a batch's summed token cross-entropy and its number of tokens, from which perplexity is computed."""
         from torch.nn.functional import cross_entropy
 
         return to_float_arrays(cross_entropy(output, y, reduction="none").double().sum(), len(y))

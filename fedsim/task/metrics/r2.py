@@ -36,7 +36,7 @@ class R2(TaskMetric):
         return to_float_arrays(len(y), mean, (targets - mean).square().sum(0), (targets - predictions).square().sum(0))
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        """Combine the counts, means and sums of squares of two batches, without losing precision."""
+        """Merge the R^2 statistics (count, mean and sums of squares) of two batches, in a numerically stable way."""
         (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
         difference = mean2 - mean
         return (
@@ -47,7 +47,7 @@ class R2(TaskMetric):
         )
 
     def value(self, totals: BatchStatistics) -> float:
-        """Return R^2, averaged over the elements of the target."""
+        """Return the coefficient of determination R^2 over all batches, averaged over the target's components."""
         _, _, spread, error = totals
         varies = spread > 0
         scores = np.where(varies, 1 - error / np.where(varies, spread, 1), np.where(error > 0, 0.0, 1.0))

@@ -35,5 +35,8 @@ class LoraMethod:
     """Whether the server adds the error of averaging the factors separately to the frozen pretrained weights."""
 
     def get_paused_factor(self, round: int) -> Factor | None:
-        """Return the LoRA factor (A or B) that is not trained in this round but is in others, or None."""
+        """Return the LoRA factor (A or B) that is frozen for this round only, or None if there is none.
+
+        Methods such as RoLoRA train the two factors in alternate rounds.
+        """
         return None

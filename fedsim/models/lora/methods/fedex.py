@@ -29,14 +29,20 @@ from fedsim.models.lora.methods.base import LoraMethod
 
 @dataclass(frozen=True)
 class FedEx(LoraMethod):
-    """FedEx-LoRA: aggregate both LoRA factors, and add the aggregation error to the pretrained weights."""
+    """FedEx-LoRA: average both LoRA factors, and add a correction to the pretrained weights that makes this exact.
+
+    The correction is the difference between the average of the clients' products B A and the product of the averaged
+    factors.
+    """
 
     name: str = "fedex"
     updates_base_weights: ClassVar[bool] = True
 
 
 def factorize_aggregation_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vector, Vector]:
-    """Return the LoRA aggregation error of one layer as a sum of low-rank products, without forming the matrix.
+    """Return the error of averaging a layer's LoRA factors separately, as a sum of low-rank products.
+
+    The full error matrix is never formed.
 
     The result is L (k, m, r) and R (k, r, n) with sum_j L_j R_j = sum_j c_j dB_j dA_j - dB* dA*, for k updates of rank
     r to a weight of shape (m, n). dB* and dA* are the aggregated changes of the factors.
@@ -50,9 +56,11 @@ def factorize_aggregation_error(coefficients: Vector, d_b: Vector, d_a: Vector) 
 
 
 def compute_aggregation_error_rank(coefficients: Vector, rank: int) -> int:
-    """Return an upper bound on the rank of FedEx-LoRA's aggregation error, which sets the size of its download.
+    """Return an upper bound on the rank of the correction that FedEx-LoRA adds to a pretrained weight.
 
-    If the coefficients sum to 1, one client's term follows from the others, and the rank is lower.
+    The correction compensates for averaging the LoRA factors separately. Its rank determines how many bytes the clients
+    download. `coefficients` are the clients' aggregation weights. If they sum to 1, one client's term follows from the
+    others, and the rank is lower.
 
     >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8)
     8
