@@ -66,7 +66,7 @@ class Hub(DatasetConfig):
     """Read the features batch by batch, instead of loading them into memory."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        """Yield a (scenario key, error message) pair for conflicting options of a Hugging Face dataset."""
         if self.clients is None and not isinstance(self.partition, Natural):
             yield "clients", f"is required by the {self.partition.kind} partition; set the number of clients"
 

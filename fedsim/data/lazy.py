@@ -44,13 +44,16 @@ class ExampleReader(Protocol):
         """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
 
     def batch_context(self) -> AbstractContextManager[Any]:
-        """Return the context manager that surrounds the `read` calls of one batch."""
+        """Return a context manager that is entered while the examples of one batch are read from disk.
+
+        A reader can use it to save and restore the global random generators once per batch.
+        """
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
         """Return the features of example number `row`, or raise `ExampleError`. `key` seeds any random transforms."""
 
     def describe_row(self, row: int) -> str:
-        """Return the scenario key and the name of an example, as a prefix for error messages."""
+        """Return text that tells the user which example failed, such as `data.path` and an image's file name."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,7 +98,7 @@ class LazyArray:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The number of examples, followed by the shape of one example."""
+        """The shape of the lazily loaded feature array: the number of examples, then the shape of one example."""
         return len(self), *self.example_shape
 
     @property
@@ -109,7 +112,7 @@ class LazyArray:
 
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
         """Read a batch of examples by row number and scale them. `keys` holds one random seed per example."""
-        x = _allocate_aligned((len(rows), *self.example_shape), self.dtype)
+        x = _allocate_aligned_array((len(rows), *self.example_shape), self.dtype)
         with self.reader.batch_context():
             for index, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
                 example = self._check_example(self.reader.read(row, key, training=training), row)
@@ -192,7 +195,7 @@ def attach_reader(
     normalise: Normalization,
     channels_last: bool = False,
 ) -> LazyData:
-    """Return lazily loaded client data, given partitioned row numbers and a reader for those rows.
+    """Turn client data whose features are placeholder row numbers into data that `reader` loads on demand.
 
     This reads one example to find the shape and the dtype of the features.
 
@@ -226,7 +229,7 @@ def attach_reader(
     return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
 
 
-def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+def _allocate_aligned_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     size = prod(shape) * dtype.itemsize
     memory = np.empty(size + ALIGNMENT, np.uint8)
     start = -memory.ctypes.data % ALIGNMENT
@@ -238,21 +241,21 @@ def _normalize_channels(x: LazyArray, normalization: Normalization, training: In
     mean, std = (
         normalization.to_arrays(channels)
         if isinstance(normalization, ChannelStatistics)
-        else _measure_channels(x, np.sort(training))
+        else _estimate_channel_mean_and_std(x, np.sort(training))
     )
     shape = (channels, *[1] * (len(x.example_shape) - 1))
     return replace(x, mean=mean.astype(np.float32).reshape(shape), std=std.astype(np.float32).reshape(shape))
 
 
-def _measure_channels(x: LazyArray, training: Ints) -> tuple[Array, Array]:
+def _estimate_channel_mean_and_std(x: LazyArray, training: Ints) -> tuple[Array, Array]:
     """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
     sample = rng.create_generator(x.seed, "lazy.statistics").permutation(training)[:MAX_NORMALIZATION_EXAMPLES]
-    means, variances = (np.array(column) for column in zip(*_iterate_means_and_variances(x, sample), strict=True))
+    means, variances = (np.array(column) for column in zip(*_iterate_channel_statistics(x, sample), strict=True))
     mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.
 
 
-def _iterate_means_and_variances(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
+def _iterate_channel_statistics(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
     for index in sample:
         values = x[index].astype(np.float64).reshape(x.example_shape[0], -1)
         yield values.mean(axis=1), values.var(axis=1)

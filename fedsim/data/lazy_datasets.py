@@ -88,7 +88,10 @@ class DatasetReader:
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add_dataset(self, dataset: Any, targets: Array) -> dict[str, Array]:
-        """Append a dataset to the reader, and return a dict with its row numbers as `x` and its targets as `y`."""
+        """Add a user's dataset to those that are read lazily, and return placeholder arrays for partitioning it.
+
+        In the returned dict, `x` holds the row numbers of the dataset's examples, and `y` holds their targets.
+        """
         self.datasets.append(dataset)
         self.targets.append(targets)
         self.starts.append(self.starts[-1] + len(targets))
@@ -210,8 +213,11 @@ def _add_torch_dataset(
     reader: DatasetReader, dataset: Any, columns: ColumnNames, client_column: str | None
 ) -> dict[str, Array]:
     if columns != ColumnNames():
-        raise InvalidPluginError("`label`, `features` and `client` apply only to data with columns; remove them")
-    targets = _find_per_item_attribute(dataset, "targets")
+        raise InvalidPluginError(
+            "`label`, `features` and `client` apply only to data with columns, which a PyTorch Dataset lacks; "
+            "remove these keys from `data`"
+        )
+    targets = _find_per_example_attribute(dataset, "targets")
     if targets is None:
         if len(dataset) > _MAX_SILENT_SCAN:
             text = "%s: %s has no attribute `targets`, so fedsim reads all %d items once to find them"
@@ -220,12 +226,12 @@ def _add_torch_dataset(
             [split_features_and_target(dataset[index], index)[1].copy() for index in range(len(dataset))]
         )
     arrays = reader.add_dataset(dataset, targets)
-    if client_column is not None and (clients := _find_per_item_attribute(dataset, client_column)) is not None:
+    if client_column is not None and (clients := _find_per_example_attribute(dataset, client_column)) is not None:
         arrays[client_column] = clients
     return arrays
 
 
-def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
+def _find_per_example_attribute(dataset: Any, name: str) -> Array | None:
     """Return a dataset's per-item attribute, such as `targets`, or None. Looks inside `Subset` and `ConcatDataset`."""
     if (values := getattr(dataset, name, None)) is not None:
         array = as_array(values)
@@ -236,16 +242,16 @@ def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
     if kind == "TensorDataset" and name == "targets" and len(dataset.tensors) == 2:
         return as_array(dataset.tensors[1])
     if kind == "Subset":
-        inner = _find_per_item_attribute(dataset.dataset, name)
+        inner = _find_per_example_attribute(dataset.dataset, name)
         return None if inner is None else inner[as_array(dataset.indices)]
     if kind == "ConcatDataset":
-        known = [values for part in dataset.datasets if (values := _find_per_item_attribute(part, name)) is not None]
+        known = [values for part in dataset.datasets if (values := _find_per_example_attribute(part, name)) is not None]
         return np.concatenate(known) if len(known) == len(dataset.datasets) else None
     return None
 
 
 def _iterate_nested_datasets(dataset: Any) -> Iterator[Any]:
-    """Yield a dataset and the datasets that it wraps."""
+    """Yield a PyTorch dataset and all datasets inside it, such as the one that a `Subset` wraps."""
     yield dataset
     attributes = getattr(dataset, "__dict__", {})
     for inner in (attributes.get("dataset"), *(many if isinstance(many := attributes.get("datasets"), list) else ())):

@@ -67,7 +67,7 @@ class Npz(DatasetConfig):
     """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        """Yield a (scenario key, error message) pair for conflicting options of an .npz dataset."""
         if self.clients is None and not isinstance(self.partition, Natural):
             yield (
                 "clients",

@@ -75,7 +75,7 @@ def plot_partition(summary: DataSummary, title: str, subtitle: str) -> bytes:
 
 
 def _sort_clients(summary: DataSummary) -> npt.NDArray[np.int64]:
-    """Sort the clients by their most frequent label, and then by descending share of that label."""
+    """Order the clients for the partition plot: by their most frequent label, then by its descending share."""
     shares = summary.label_shares
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))
 
@@ -144,12 +144,12 @@ def _draw_legend(axes: Axes, overall: Floats, colors: list[str]) -> None:
     middles = np.cumsum(overall) - overall / 2
     step = -(-len(colors) // 20)
     shown = [k for k in range(0, len(colors), step) if overall[k] > 0]
-    for label, height in zip(shown, _spread_labels(middles[shown], 0.042), strict=True):
+    for label, height in zip(shown, _space_out_legend_labels(middles[shown], 0.042), strict=True):
         axes.text(1.45, height, str(label), va="center", fontsize=8.5, color=_TEXT_COLOR, clip_on=False)
     axes.text(1.45, 1.02, "label", va="bottom", fontsize=8.5, color=_MUTED_COLOR, clip_on=False)
 
 
-def _spread_labels(heights: Floats, min_gap: float) -> Floats:
+def _space_out_legend_labels(heights: Floats, min_gap: float) -> Floats:
     """Return vertical positions for text labels that are at least `min_gap` apart and stay inside the plot."""
     moved = heights.copy()
     for k in range(1, len(moved)):

@@ -87,7 +87,7 @@ class Partitioned:
 
     @property
     def nbytes(self) -> int:
-        """The total size of all arrays in bytes."""
+        """The memory that the dataset's arrays take, in bytes."""
         arrays: list[npt.NDArray[Any]] = [self.x, self.y, self.order, self.offsets]
         arrays += [self.test.x, self.test.y] if self.test else []
         arrays += self.own or ()
@@ -154,7 +154,7 @@ def build_partitioned(
     if train is not None:
         order = train[order]
     if test is None:
-        test = _select_other_rows(x, y, order)
+        test = _select_held_out_examples(x, y, order)
     # Use views, so that the caller's arrays stay writable.
     views: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
     for array in views:
@@ -186,7 +186,7 @@ def partition_examples(
     changed_labels = partition.apply_label_changes(labels, owners, clients, seed)
     # Select the test set here, because training examples without a client must not become test examples.
     if test is None:
-        test = _select_other_rows(x, y, rows)
+        test = _select_held_out_examples(x, y, rows)
     if changed_labels is not labels:
         y = y.copy()
         y[rows] = changed_labels
@@ -196,7 +196,7 @@ def partition_examples(
     return build_partitioned(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
 
 
-def _select_other_rows(x: Features, y: TargetArray, rows: Ints) -> tuple[Features, TargetArray]:
+def _select_held_out_examples(x: Features, y: TargetArray, rows: Ints) -> tuple[Features, TargetArray]:
     held_out = np.ones(len(y), bool)
     held_out[rows] = False
     return x[held_out], y[held_out]
@@ -257,7 +257,10 @@ def split_client_test_sets(
 
 
 def hold_out_within_clients(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
-    """Hold out a `fraction` of each client's examples, rounded down. Return the sorted indices of the others."""
+    """Hold out a `fraction` of each client's examples for testing, rounded down.
+
+    Return the sorted indices of the remaining training examples.
+    """
     # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"
     order = shuffle_within_groups(owners, seed, purpose)

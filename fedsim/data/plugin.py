@@ -101,7 +101,7 @@ class CustomData(DatasetConfig, ABC):
             empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
         if len(empty_clients) and not is_stored_input():
             text = f"client {empty_clients[0]} has no examples to train on; leave it out"
-            raise ScenarioError(f"data.dataset: {_describe_source(self.plugin_ref)}: {text}")
+            raise ScenarioError(f"data.dataset: {_describe_dataset_plugin(self.plugin_ref)}: {text}")
         return data
 
 
@@ -112,17 +112,17 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
     ------
     ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
-    source = _describe_source(plugin_ref)
+    source = _describe_dataset_plugin(plugin_ref)
     if hasattr(returned, "rows") and hasattr(returned, "num_clients"):
         lacking = [name for name in CLIENT_DATA_ATTRIBUTES if not hasattr(returned, name)]
         if lacking:
             text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _make_rows_reproducible(_check_custom_client_data(config, plugin_ref, returned), plugin_ref, seed)
-    columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMN_KEYS})
+        return _seed_custom_data_augmentation(_check_custom_client_data(config, plugin_ref, returned), plugin_ref, seed)
+    columns = ColumnNames(**{name: _get_builtin_data_option(config, name) for name in COLUMN_KEYS})
     client_column = config.partition.column if isinstance(config.partition, Natural) else None
     try:
-        if _get_setting(config, "lazy"):
+        if _get_builtin_data_option(config, "lazy"):
             rows, reader = index_datasets(returned, columns, client_column, f"data.dataset: {source}")
             return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.collect_sources()), seed)
         returned, input_fields = pack_dict_inputs(returned, columns)
@@ -131,7 +131,9 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
                 _partition_dict_inputs(config, source, returned, client_column, seed), input_fields=input_fields
             )
         examples = convert_dataset(returned, columns, client_column or CLIENT_ID_ARRAY)
-        examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, _get_setting(config, "layout")))
+        examples = replace(
+            examples, arrays=convert_to_channels_first(examples.arrays, _get_builtin_data_option(config, "layout"))
+        )
         return normalize_data(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
         location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
@@ -146,7 +148,7 @@ def _partition_dict_inputs(
     config: CustomData, source: str, packed: Any, client_column: str | None, seed: int
 ) -> Partitioned:
     for key in ("divide_by", "normalise", "layout"):
-        if _get_setting(config, key) is not None:
+        if _get_builtin_data_option(config, key) is not None:
             raise ScenarioError(
                 f"data.{key}: cannot be applied to inputs that are a dict; remove this key, and preprocess the inputs "
                 f"in {source}"
@@ -159,26 +161,28 @@ def _partition_dict_inputs(
 def _partition_lazy_data(
     config: CustomData, source: str, rows: DatasetArrays, reader: ExampleReader, seed: int
 ) -> ClientData:
-    """Partition a dataset by its row numbers, and attach the reader that loads the features on demand."""
+    """Partition a custom dataset among the clients without loading its features, which are read on demand."""
     partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
-    last = _get_setting(config, "layout") == "channels_last"
+    last = _get_builtin_data_option(config, "layout") == "channels_last"
     return attach_reader(
         partitioned, reader, seed, divisor=config.divide_by, normalise=config.normalise, channels_last=last
     )
 
 
-def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
+def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
     """Wrap custom client data so that random augmentation in its `rows()` is seeded. Built-in data is unchanged."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
     seeded = SeededClientData(data, seed)
     if not is_stored_input():
-        seeded.check_repeatable(_describe_source(plugin_ref))
+        seeded.check_repeatable(_describe_dataset_plugin(plugin_ref))
     return seeded
 
 
 def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
-    """Remove and return the array `test`, a mask of the rows in the clients' local test sets. Return None if absent.
+    """Remove the boolean array `test` from a custom dataset's arrays, and return it, or None if it is absent.
+
+    This mask marks the examples that belong to the clients' local test sets.
 
     If `arrays` has no global test set, the marked rows are added as that set.
     """
@@ -205,7 +209,7 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
         text = f"returns data for {returned.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
     for option in fields(CustomData):
-        used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_option_names(config))
+        used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_plugin_option_names(config))
         if not used and not is_stored_input() and getattr(config, option.name) != option.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{option.name}: {text}")
@@ -217,20 +221,23 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
     return normalize_data(returned, config.normalise)
 
 
-def _get_option_names(config: CustomData) -> set[str]:
+def _get_plugin_option_names(config: CustomData) -> set[str]:
     """Return the keys under `data` that are passed to the user's dataset code as arguments."""
     return {option.name for option in getattr(config, "passed", ())}
 
 
-def _describe_source(plugin_ref: PluginRef) -> str:
+def _describe_dataset_plugin(plugin_ref: PluginRef) -> str:
     """Return a custom dataset's name for error messages: its reference, and the file and line that define it."""
     text = str(plugin_ref.text)
     return text if plugin_ref.location == text else f"{text} ({plugin_ref.location})"
 
 
-def _get_setting(config: CustomData, key: str) -> Any:
-    """Return the value of a key under `data`, or None if the key is passed to the user's code instead."""
-    return None if key in _get_option_names(config) else getattr(config, key)
+def _get_builtin_data_option(config: CustomData, key: str) -> Any:
+    """Return the value of one of fedsim's own options under `data` for a custom dataset.
+
+    Return None if the user's dataset code has a parameter of that name, and so handles the option itself.
+    """
+    return None if key in _get_plugin_option_names(config) else getattr(config, key)
 
 
 def _partition_examples(config: CustomData, source: str, examples: DatasetArrays, seed: int) -> Partitioned:
@@ -270,7 +277,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
 
 
 @dataclass(frozen=True, kw_only=True)
-class _DataWithKwargs(CustomData):
+class _CustomDataWithKwargs(CustomData):
     """The config of a custom dataset that takes `**kwargs`.
 
     The key `lazy` is not saved with the run, because the user's function would receive it on resume.
@@ -280,7 +287,7 @@ class _DataWithKwargs(CustomData):
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
+    """Build the dataclass that holds the `data` options of a custom dataset: a function, a class or examples."""
     target = plugin_ref.target
     is_data = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not is_data:
@@ -292,7 +299,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         # A Dataset is read item by item, so fedsim does not call its `load` method.
         may_have_load = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if may_have_load else None
-        if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(DATASET_ARGUMENTS), None) is None:
+        if (
+            inspect.isfunction(method)
+            and _match_load_method_arguments(method, dict.fromkeys(DATASET_ARGUMENTS), None) is None
+        ):
             allowed = ", ".join(DATASET_ARGUMENTS)
             text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {allowed}"
             raise build_mismatch_error(extension_point, plugin_ref, text)
@@ -310,7 +320,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             return instance
         load = getattr(instance, "load", None)
         if callable(load):
-            values, by_name = _find_load_arguments(load, arguments) or ((), {})
+            values, by_name = _match_load_method_arguments(load, arguments) or ((), {})
             return load(*values, **by_name)
         if isinstance(target, type) and callable(instance):
             return instance()
@@ -323,7 +333,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         extension_point,
         plugin_ref,
         "dataset",
-        _DataWithKwargs
+        _CustomDataWithKwargs
         if not is_data and takes_any_keyword(target) and "lazy" not in plugin_ref.option_keys
         else CustomData,
         options=options,
@@ -332,7 +342,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     )
 
 
-def _find_load_arguments(
+def _match_load_method_arguments(
     load: Any, arguments: Mapping[str, Any], *self_argument: None
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     """Return the positional and keyword arguments for a custom dataset's `load` method, or None if none fit.
@@ -383,7 +393,10 @@ def get_partitioning_keys(value: Any) -> tuple[str, ...]:
 
 
 def _has_client_ids(value: Any) -> bool:
-    """Return whether examples come with client IDs. In (train, test), only the training set counts."""
+    """Return whether a user's data says which client owns each example.
+
+    For a pair (train, test), only the training set is checked.
+    """
     if isinstance(value, Mapping):
         return CLIENT_ID_ARRAY in value or _has_client_ids(value.get("train"))
     return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_client_ids, value[:1])))

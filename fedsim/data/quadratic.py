@@ -70,11 +70,14 @@ class QuadraticData:
 
     @property
     def nbytes(self) -> int:
-        """The total size of all arrays in bytes."""
+        """The memory that the arrays of the quadratic problem take, in bytes."""
         return self.centers.nbytes + self.curvature.nbytes
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Return the clients' centers as features (clients, batch, dimension) in float32, with zeros as targets."""
+        """Return a training batch for each given client, which repeats the minimizer of its quadratic objective.
+
+        The features have the shape (clients, batch, dimension) in float32. The targets are zeros.
+        """
         client_grid = np.broadcast_to(clients[:, None], positions.shape)
         return Examples(self.centers.astype(np.float32)[client_grid], np.zeros(positions.shape, np.int64))
 
@@ -108,7 +111,7 @@ class Quadratic:
         return len(self.centers)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        """Yield a (scenario key, error message) pair for each invalid option of the quadratic problem."""
         count = len(self.centers)
         if not count or not self.centers[0]:
             yield "centers", "give at least one center with at least one number, e.g. [[0.0], [2.0]]"

@@ -55,13 +55,13 @@ class SeededClientData:
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return a batch of examples for each given client. An example always gets the same random augmentation."""
-        examples, used_randomness = self._call_rows_and_detect_draws(clients, positions)
+        examples, used_randomness = self._read_examples_and_detect_randomness(clients, positions)
         if not used_randomness:
             return examples
         x, y = _copy_examples(examples)
         for (row, column), position in np.ndenumerate(positions):
             with seeding_global_generators(self._key, 1, int(clients[row]), int(position)):
-                example = self._call_rows(clients[row : row + 1], np.array([[position]]))
+                example = self._read_examples_from_user_data(clients[row : row + 1], np.array([[position]]))
             x[row, column], y[row, column] = example.x[0, 0], example.y[0, 0]
         return Examples(x, y)
 
@@ -71,26 +71,28 @@ class SeededClientData:
         `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
         steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
         """
-        examples, used_randomness = self._call_rows_and_detect_draws(clients, positions.reshape(len(clients), -1))
+        examples, used_randomness = self._read_examples_and_detect_randomness(
+            clients, positions.reshape(len(clients), -1)
+        )
         if not used_randomness:
             return examples
         (x, y), width = _copy_examples(examples), positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
             with seeding_global_generators(self._key, 2, round, int(clients[row]), first + step):
-                batch = self._call_rows(clients[row : row + 1], positions[row, step, :size][None])
+                batch = self._read_examples_from_user_data(clients[row : row + 1], positions[row, step, :size][None])
             padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
             x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
         return Examples(x, y)
 
-    def _call_rows(self, clients: Integers, positions: Integers) -> Examples:
+    def _read_examples_from_user_data(self, clients: Integers, positions: Integers) -> Examples:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
-    def _call_rows_and_detect_draws(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
+    def _read_examples_and_detect_randomness(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
         with seeding_global_generators(self._key, 0):
             before = get_generator_states()
-            examples = self._call_rows(clients, positions)
+            examples = self._read_examples_from_user_data(clients, positions)
             return examples, get_generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
@@ -109,7 +111,8 @@ class SeededClientData:
             with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
                 _, first, second = (
-                    _convert_to_bytes(self._call_rows_and_detect_draws(clients, positions)[0]) for _ in range(3)
+                    _convert_to_bytes(self._read_examples_and_detect_randomness(clients, positions)[0])
+                    for _ in range(3)
                 )
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error

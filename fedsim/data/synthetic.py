@@ -173,7 +173,7 @@ class SyntheticData:
         """
         ids = np.arange(self.num_clients) if clients is None else clients
         counts = np.zeros((len(ids), self.num_classes), np.int64)
-        for indices, positions, mask in _iterate_blocks(self.num_examples[ids]):
+        for indices, positions, mask in _iterate_example_blocks(self.num_examples[ids]):
             y = _generate_examples(self.law, self.seed, ids[indices], positions).y
             flat = (np.arange(len(indices))[:, None] * self.num_classes + y)[mask]
             counts[indices] += np.bincount(flat, minlength=len(indices) * self.num_classes).reshape(len(indices), -1)
@@ -186,7 +186,7 @@ def generate_all_examples(data: SyntheticData) -> Partitioned:
     starts = np.cumsum(counts) - counts
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
-    for indices, positions, mask in _iterate_blocks(counts):
+    for indices, positions, mask in _iterate_example_blocks(counts):
         rows = _generate_examples(data.law, data.seed, indices, positions)
         index = (starts[indices][:, None] + positions)[mask]
         x[index], y[index] = rows.x[mask], rows.y[mask]
@@ -230,29 +230,33 @@ def _generate_examples(
     step = max(1, _BLOCK_ROWS // max(1, positions.shape[1]))
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
-        means, models = _draw_client_models(config, seed, clients[part])
-        _generate_block_in_place(config, key, clients[part], positions[part], means, models, x[part], y[part])
+        means, models = _draw_client_means_and_classifiers(config, seed, clients[part])
+        _generate_example_block_in_place(config, key, clients[part], positions[part], means, models, x[part], y[part])
     return Examples(x, y)
 
 
-def _draw_client_models(config: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
-    """Draw each client's feature mean and its linear labeling model.
+def _draw_client_means_and_classifiers(config: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
+    """Draw each synthetic client's feature mean, and the linear classifier that generates its labels.
 
     The means have the shape (clients, dimension). The models have the shape (clients, dimension + 1, classes), are in
     units of `_MODEL_UNIT`, and have the bias as their last row.
     """
     size = (config.dimension + 1) * config.classes
     if config.iid:
-        models = np.rint(_draw_normals(derive_key(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
+        models = np.rint(
+            _draw_standard_normals(derive_key(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT
+        )
         return np.zeros((len(clients), config.dimension)), models.reshape(1, config.dimension + 1, config.classes)
-    centers = _draw_normals(derive_key(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
-    means = config.beta * centers[:, 1:] + _draw_normals(derive_key(seed, "synthetic.mean"), clients, config.dimension)
-    models = np.rint(_draw_normals(derive_key(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
+    centers = _draw_standard_normals(derive_key(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
+    means = config.beta * centers[:, 1:] + _draw_standard_normals(
+        derive_key(seed, "synthetic.mean"), clients, config.dimension
+    )
+    models = np.rint(_draw_standard_normals(derive_key(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
     models += np.rint(config.alpha * centers[:, :1] / _MODEL_UNIT)
     return means, models.reshape(len(clients), config.dimension + 1, config.classes)
 
 
-def _generate_block_in_place(
+def _generate_example_block_in_place(
     config: Synthetic,
     key: int,
     clients: Ints,
@@ -264,7 +268,7 @@ def _generate_block_in_place(
 ) -> None:
     """Generate the features and labels of a block of synthetic examples, and write them into `x` and `y`."""
     deviations = np.arange(1, config.dimension + 1) ** -0.6 / _FEATURE_UNIT  # the root of j**-1.2
-    z = _draw_normals(key, (clients[:, None], positions), config.dimension)
+    z = _draw_standard_normals(key, (clients[:, None], positions), config.dimension)
     z *= deviations
     z += (means / _FEATURE_UNIT)[:, None, :]
     np.rint(z, out=z)
@@ -274,7 +278,7 @@ def _generate_block_in_place(
     np.argmax(logits, axis=-1, out=y)
 
 
-def _draw_normals(key: int, at: Any, size: int) -> Floats:
+def _draw_standard_normals(key: int, at: Any, size: int) -> Floats:
     """Return `size` standard normal numbers for each index in `at`. They depend only on `key` and the index.
 
     `at` is an array of indices, or a tuple of such arrays that broadcast together.
@@ -293,8 +297,12 @@ def _compute_normal_quantiles() -> Floats:
     return np.concatenate([-half[::-1], half])
 
 
-def _iterate_blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
-    """Split all clients' examples into blocks, smallest clients first. Yield (clients, positions, validity mask)."""
+def _iterate_example_blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
+    """Group the clients' synthetic examples into blocks that are generated together, smallest clients first.
+
+    For each block, yield the client indices, the example indices with shape (clients, examples), and a mask that is
+    False where an index is beyond a client's last example.
+    """
     order = np.argsort(counts, kind="stable")
     start = 0
     while start < len(order):

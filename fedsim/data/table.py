@@ -122,12 +122,12 @@ class Table(DatasetConfig):
 
     @property
     def text_columns(self) -> dict[str, str]:
-        """The names of the columns to tokenize, by their keys: `text`, or `prompt` and `response`."""
+        """The names of the table columns to tokenize, in a dict by option: `text`, or `prompt` and `response`."""
         named = {"text": self.text, "prompt": self.prompt, "response": self.response}
         return {key: name for key, name in named.items() if name is not None}
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        """Yield a (scenario key, error message) pair for conflicting options of a tabular dataset."""
         yield from self._find_text_problems()
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or name the column of client ids in `client`"
@@ -139,7 +139,7 @@ class Table(DatasetConfig):
             elif name in (self.label, self.client):
                 yield (
                     f"features.{index}",
-                    f"{name} is the {'label' if name == self.label else 'client'} column; remove it",
+                    f"{name} is the {'label' if name == self.label else 'client'} column; remove it from `features`",
                 )
         if self.client is not None and self.client == self.label:
             yield "client", f"{self.client} is already the label column; choose another column"
@@ -164,7 +164,10 @@ class Table(DatasetConfig):
             yield "label", "cannot be combined with `response`, which is already the target; remove `label`"
         for key in ("features", "divide_by", "normalise"):
             if getattr(self, key) is not None:
-                yield key, f"applies to columns of features, but the input is `{keys[0]}`; remove `{key}`"
+                yield (
+                    key,
+                    f"applies to columns of features, but the input is the text column in `{keys[0]}`; remove `{key}`",
+                )
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
@@ -212,7 +215,10 @@ class Table(DatasetConfig):
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
             if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
                 yield from (
-                    ("label", text) for text in find_target_warnings(self._split_rows(table, seed, folder, answers))
+                    ("label", text)
+                    for text in find_target_warnings(
+                        self._assign_rows_to_clients_and_test(table, seed, folder, answers)
+                    )
                 )
 
     def list_used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -239,7 +245,7 @@ class Table(DatasetConfig):
         table = self._parse_table(folder)
         if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
             _last_parsed.clear()
-        split = self._split_rows(table, seed, folder, answers)
+        split = self._assign_rows_to_clients_and_test(table, seed, folder, answers)
         ids = None
         if table.client is not None and table.client.texts is not None:
             ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
@@ -285,8 +291,10 @@ class Table(DatasetConfig):
                 raise _convert_read_error(error, paths["path"]) from None
         return table
 
-    def _split_rows(self, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
-        """Hold out a test set and partition the row numbers among the clients. The features are encoded later."""
+    def _assign_rows_to_clients_and_test(
+        self, table: ParsedTable, seed: int, folder: str, answers: str | None
+    ) -> Partitioned:
+        """Decide which table rows form the test set and which client gets each other row, before encoding features."""
         label, main = table.label, table.num_main_rows
         rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
         if label.texts is not None:
@@ -350,7 +358,7 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
 
 
 def _convert_read_error(error: ReadError, main: Path) -> ColumnError:
-    """Convert a read error to a ColumnError at the `data` key that the user can set to fix it."""
+    """Convert a table's ReadError to a ColumnError that names the scenario option with which to fix it."""
     key = error.option or ("path" if error.path == main else "test_path")
     location = f"line {error.line} of {error.path}:" if error.line else str(error.path)
     advice = f"; or set `data.{key}`" if key == "encoding" else ""

@@ -47,9 +47,9 @@ class Text(DatasetConfig):
     """The fraction at the end of each client's text that is held out as the test set. No window crosses the split."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each conflict between the options."""
+        """Yield a (scenario key, error message) pair for conflicting options of a text dataset."""
         if self.clients is None and self.client is None:
-            yield "clients", "set the number of clients, or give the separator between their parts in `client`"
+            yield "clients", "set the number of clients, or set `client` to the string that separates their texts"
         if self.client is not None and self.is_token_id_file:
             yield "client", "is only for text files; with token ids, set `clients` instead"
 
@@ -94,7 +94,7 @@ class Text(DatasetConfig):
         if not texts:
             raise ScenarioError(f"data.path: {path} is empty")
         tokens, size = encode_characters(texts)
-        return tokens if self.client else self._split_evenly(tokens[0]), size
+        return tokens if self.client else self._split_tokens_among_clients(tokens[0]), size
 
     def _read_token_ids(self, path: Path) -> tuple[list[Ints], int]:
         try:
@@ -106,9 +106,9 @@ class Text(DatasetConfig):
             raise ScenarioError(f"data.path: {path} should hold token ids, whole numbers of shape (n,), got {got}")
         if ids.min() < 0:
             raise ScenarioError(f"data.path: {path}: token ids start at 0, but the smallest is {ids.min()}")
-        return self._split_evenly(ids.astype(np.int64)), int(ids.max()) + 1
+        return self._split_tokens_among_clients(ids.astype(np.int64)), int(ids.max()) + 1
 
-    def _split_evenly(self, tokens: Ints) -> list[Ints]:
+    def _split_tokens_among_clients(self, tokens: Ints) -> list[Ints]:
         """Split a token sequence into one contiguous part per client. The lengths differ by at most one."""
         assert self.clients is not None, "`find_problems` requires it"
         ends = np.arange(1, self.clients) * len(tokens) // self.clients

@@ -20,17 +20,21 @@ SAMPLED_ITEMS = 16
 
 def is_dataframe(value: Any) -> bool:
     """Return whether a value is a pandas DataFrame, without importing pandas."""
-    return _get_library_name(value) == "pandas" and hasattr(value, "columns")
+    return _get_package_name_of_object(value) == "pandas" and hasattr(value, "columns")
 
 
 def is_huggingface_dataset(value: Any) -> bool:
     """Return whether a value is a Dataset of Hugging Face's `datasets`."""
-    return _get_library_name(value) == "datasets" and hasattr(value, "column_names") and hasattr(value, "with_format")
+    return (
+        _get_package_name_of_object(value) == "datasets"
+        and hasattr(value, "column_names")
+        and hasattr(value, "with_format")
+    )
 
 
 def is_array(value: Any) -> bool:
     """Return whether a value is a NumPy array, a PyTorch tensor or a pandas Series."""
-    column = _get_library_name(value) == "pandas" and hasattr(value, "to_numpy") and not is_dataframe(value)
+    column = _get_package_name_of_object(value) == "pandas" and hasattr(value, "to_numpy") and not is_dataframe(value)
     return isinstance(value, np.ndarray) or column or (hasattr(value, "detach") and hasattr(value, "numpy"))
 
 
@@ -75,22 +79,27 @@ def hash_examples(target: Any) -> str:
 
 
 def hash_example_sample(target: Any) -> str:
-    """Return a hash of lazy datasets: their lengths, their `targets` and a few evenly spaced items.
+    """Return a hash that identifies a large, lazily loaded dataset without reading all of it.
+
+    The hash covers the dataset's length, its `targets` and a few evenly spaced examples.
 
     The hash is empty if the value holds no examples or they cannot be hashed.
     """
     hasher = sha256()
     with seeding_global_generators(0):
-        sample = _summarize_datasets(target)
+        sample = _summarize_datasets_for_hashing(target)
         return hasher.hexdigest()[:16] if sample is not target and _update_hash(hasher, sample) else ""
 
 
-def _summarize_datasets(value: Any) -> Any:
-    """Replace each map-style dataset in a nested value by its length, its targets and a few of its items."""
+def _summarize_datasets_for_hashing(value: Any) -> Any:
+    """Replace each map-style dataset in nested lists and dicts by a summary that is cheap to hash.
+
+    The summary holds the dataset's length, its targets and a few evenly spaced examples.
+    """
     if isinstance(value, Mapping):
-        return {name: _summarize_datasets(part) for name, part in value.items()}
+        return {name: _summarize_datasets_for_hashing(part) for name, part in value.items()}
     if isinstance(value, list | tuple):
-        return [_summarize_datasets(part) for part in value]
+        return [_summarize_datasets_for_hashing(part) for part in value]
     if not is_map_style_dataset(value):
         return value
     indices = np.linspace(0, len(value) - 1, min(len(value), SAMPLED_ITEMS)).astype(np.int64).tolist()
@@ -102,7 +111,10 @@ _hash_cache: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
 
 
 def _update_hash(hasher: Any, value: Any) -> bool:
-    """Add a value to a hash. Return False if the value cannot be hashed."""
+    """Feed the contents of a dataset, an array or a container of them into `hasher`, to identify the data.
+
+    Return False if the value cannot be hashed.
+    """
     if isinstance(value, Mapping):
         return all(isinstance(name, str) for name in value) and all(
             _hash_named_value(hasher, name, value[name]) for name in sorted(value)
@@ -110,12 +122,12 @@ def _update_hash(hasher: Any, value: Any) -> bool:
     if is_dataframe(value):
         return all(_hash_named_value(hasher, str(name), value[name]) for name in value.columns)
     if is_map_style_dataset(value):
-        return _hash_items(hasher, value)
+        return _hash_dataset_examples(hasher, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
         hasher.update(f"({len(value)})".encode())
         return all(_update_hash(hasher, part) for part in value)
     array = as_array(value)
-    if array.dtype.hasobject and _get_library_name(value) == "pandas":  # text, dates, lists
+    if array.dtype.hasobject and _get_package_name_of_object(value) == "pandas":  # text, dates, lists
         array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
     if array.dtype.hasobject:
         return False
@@ -124,8 +136,11 @@ def _update_hash(hasher: Any, value: Any) -> bool:
     return True
 
 
-def _hash_items(hasher: Any, dataset: Any) -> bool:
-    """Add all items of a dataset to a hash, and cache them if reading them again would give the same items."""
+def _hash_dataset_examples(hasher: Any, dataset: Any) -> bool:
+    """Feed all examples of a map-style dataset into `hasher`, and return whether all could be hashed.
+
+    The examples are also cached for loading later, unless the dataset applies random transforms.
+    """
     if (cached := get_cached_items(dataset)) is not None:
         return all(_update_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
@@ -136,7 +151,7 @@ def _hash_items(hasher: Any, dataset: Any) -> bool:
         if not _update_hash(hasher, item):
             return False
         if pairs is not None and (
-            (index == 0 and get_generator_states() != states) or not _try_append_pair(pairs, item)
+            (index == 0 and get_generator_states() != states) or not _try_to_cache_example(pairs, item)
         ):
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
@@ -145,7 +160,7 @@ def _hash_items(hasher: Any, dataset: Any) -> bool:
     return True
 
 
-def _try_append_pair(pairs: CachedItems, item: Any) -> bool:
+def _try_to_cache_example(pairs: CachedItems, item: Any) -> bool:
     """Try to add a dataset item to the cache, and return whether it was added.
 
     The item must be a (features, target) pair with the same shapes as the earlier items.
@@ -171,5 +186,5 @@ def _hash_named_value(hasher: Any, name: str, value: Any) -> bool:
     return _update_hash(hasher, value)
 
 
-def _get_library_name(value: Any) -> str:
+def _get_package_name_of_object(value: Any) -> str:
     return "" if isinstance(value, type) else type(value).__module__.partition(".")[0]

@@ -31,7 +31,10 @@ _cache: WeakKeyDictionary[Any, tuple[str, CachedItems]] = WeakKeyDictionary()
 
 @dataclass
 class CachedItems:
-    """The items (x, y) of a dataset of length `count`, with all features in one preallocated array."""
+    """An in-memory copy of the `count` examples (x, y) of a user's dataset, so that it is read only once.
+
+    All features are stored in one preallocated array.
+    """
 
     count: int
     x: Array = field(default_factory=lambda: np.zeros(0))
@@ -49,13 +52,13 @@ class CachedItems:
 
 
 def cache_items(dataset: Any, pairs: CachedItems) -> None:
-    """Keep the items of a dataset until `drop_cached_items` is called or the dataset is deleted."""
+    """Cache a dataset's examples in memory, until `drop_cached_items` is called or the dataset is deleted."""
     with suppress(TypeError):  # The dataset cannot be a weak key.
         _cache[dataset] = hash_object_contents(dataset), pairs
 
 
 def get_cached_items(dataset: Any) -> CachedItems | None:
-    """Return the cached items of a dataset, or None if there are none or the dataset has changed since."""
+    """Return the in-memory copy of a dataset's examples, or None if there is none or the dataset has changed."""
     with suppress(TypeError, KeyError):
         state, pairs = _cache[dataset]
         if state and state == hash_object_contents(dataset):

@@ -10,7 +10,10 @@ from importlib import metadata
 
 
 def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:
-    """Return the entry points of a group by name, including those of packages installed since this process started."""
+    """Return the Python entry points that installed packages register in `group`, as a dict by name.
+
+    Packages that were installed after this process started are included.
+    """
     folders = []
     for folder in sys.path:
         with suppress(OSError):
@@ -22,5 +25,8 @@ def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:
 
 @lru_cache(maxsize=64)
 def _read_entry_points(group: str, folders: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
-    """Read a group's entry points. `folders` is only a cache key, so that a change on `sys.path` is noticed."""
+    """Read the Python entry points that installed packages register in `group`. The result is cached.
+
+    `folders` is only a cache key, so that a change on `sys.path` is noticed.
+    """
     return metadata.entry_points(group=group)

@@ -33,7 +33,7 @@ class PluginError(FedsimError):
 
 
 class PluginNonFiniteError(PluginError):
-    """User code returned values that are not finite. This counts as divergence."""
+    """User code returned NaN or infinite values. fedsim treats this as a run whose training has diverged."""
 
     exit_code = NonFiniteError.exit_code
     kind = "non-finite"

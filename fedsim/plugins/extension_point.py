@@ -53,7 +53,7 @@ class PluginOption:
 
 
 class PluginConfig:
-    """The mixin of every config class that fedsim generates for a user's plugin."""
+    """The common base of the dataclasses that fedsim generates to hold a plugin's options from the scenario."""
 
     plugin_ref: ClassVar[PluginRef]
     extension_point: ClassVar[ExtensionPoint]
@@ -68,32 +68,35 @@ class PluginConfig:
         }
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
-        """Return the plugin's source files, in addition to the input files that its options name."""
+        """Return the plugin's source files and the files that its options name, for the hash of the scenario."""
         inherited = getattr(super(), "inputs", None)
         return {**({} if inherited is None else inherited(folder)), self.key: self.plugin_ref.files}
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
-        return _rebuild_config, (self.extension_point, self.plugin_ref, values)
+        return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values)
 
 
 def copy_for_plugin(component: object, value: T) -> T:
-    """Return a deep copy of `value` if `component` is a plugin, which might modify it; else `value` itself."""
+    """Protect a value that is about to be passed to `component` from being modified by user code.
+
+    Return a deep copy of `value` if `component` is a plugin, and `value` itself if it is built in.
+    """
     return deepcopy(value) if isinstance(component, PluginConfig) else value
 
 
-def _rebuild_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
+def _unpickle_plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
     return extension_point.get_config_class(plugin_ref)(**values)
 
 
-def _keep_no_keys(value: Any) -> Collection[str]:
+def _get_no_scenario_keys(value: Any) -> Collection[str]:
     return ()
 
 
 @dataclass(frozen=True)
 class ExtensionPoint:
-    """A place in a scenario that accepts plugins, with the function that validates and wraps them.
+    """A scenario key that accepts plugins, such as `data.dataset`, with the function that validates them.
 
     Attributes
     ----------
@@ -109,14 +112,17 @@ class ExtensionPoint:
     description: str
     build_config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
     accepts_value: Callable[[Any], bool] | None = field(default=None, repr=False)
-    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_keep_no_keys, repr=False)
+    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_get_no_scenario_keys, repr=False)
 
     def list_installed_names(self) -> Collection[str]:
         """Return the plugin names that installed packages have registered for this extension point."""
         return find_entry_points(self.group)
 
     def is_plugin_name(self, name: Any) -> bool:
-        """Return whether a name that is not a built-in refers to a plugin."""
+        """Return whether a name in a scenario is a plugin reference or an installed plugin's name.
+
+        Call this for names that are not built into fedsim.
+        """
         return isinstance(name, PythonObject) or (
             isinstance(name, str) and (is_reference(name) or name in self.list_installed_names())
         )
@@ -139,7 +145,10 @@ class ExtensionPoint:
         return self.get_config_class(plugin_ref.with_options(tuple(keys), folder))
 
     def get_config_class(self, plugin_ref: PluginRef) -> type:
-        """Return the config class of a plugin. The same class is returned for as long as it is in use."""
+        """Return the generated dataclass that holds a plugin's scenario options.
+
+        The class is cached, so the same plugin gets the same class for as long as that class is in use.
+        """
         # with **kwargs, the section's keys are its options
         option_keys = plugin_ref.option_keys if takes_any_keyword(plugin_ref.target) else ()
         # The id cannot be reused, because the cached class keeps the target alive.
@@ -199,7 +208,7 @@ def check_subclass(
         raise build_mismatch_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
     hints = _resolve_type_hints(cls)
     for option in fields(cls):
-        for kind in _walk_annotation(hints.get(option.name)):
+        for kind in _iterate_nested_types(hints.get(option.name)):
             if isinstance(kind, type) and issubclass(kind, Path | Enum):
                 problem = (
                     f"has a field {option.name!r} of type {kind.__name__}; this type is not supported here: use str"
@@ -208,10 +217,10 @@ def check_subclass(
     return cls
 
 
-def _walk_annotation(annotation: Any) -> Iterator[Any]:
+def _iterate_nested_types(annotation: Any) -> Iterator[Any]:
     yield annotation
     for part in get_args(annotation):
-        yield from _walk_annotation(part)
+        yield from _iterate_nested_types(part)
 
 
 def build_plugin_config(
@@ -244,7 +253,9 @@ def build_plugin_config(
             plugin_ref,
             f"has a parameter {clashes[0]!r}, which clashes with a key of this section; rename it",
         )
-    if clashes := sorted(name for name in names - base_keys if name in (methods or {}) or _has_member(base, name)):
+    if clashes := sorted(
+        name for name in names - base_keys if name in (methods or {}) or _has_config_attribute(base, name)
+    ):
         raise build_mismatch_error(
             extension_point, plugin_ref, f"has a parameter {clashes[0]!r}, a name that fedsim reserves here; rename it"
         )
@@ -252,7 +263,7 @@ def build_plugin_config(
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
-        definition = field() if default is MISSING else field(default_factory=partial(_identity, default))
+        definition = field() if default is MISSING else field(default_factory=partial(_return_unchanged, default))
         config_fields.append((option.name, option.annotation, definition))
     namespace: dict[str, Any] = {
         "plugin_ref": plugin_ref,
@@ -281,8 +292,8 @@ def build_plugin_config(
     return cls
 
 
-def _has_member(base: type, name: str) -> bool:
-    """Return whether a config class already has a method or attribute of this name."""
+def _has_config_attribute(base: type, name: str) -> bool:
+    """Return whether the config class `base`, or `PluginConfig`, has a method or attribute called `name`."""
     return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 
 
@@ -293,7 +304,7 @@ def _get_own_docstring(target: Any) -> str:
     return "" if not text or (is_dataclass(owner) and text.startswith(f"{owner.__name__}(")) else text
 
 
-def _identity(value: Any) -> Any:
+def _return_unchanged(value: Any) -> Any:
     return value
 
 
@@ -354,10 +365,10 @@ def _resolve_type_hints(target: Any) -> dict[str, Any]:
     except TypeError:
         return {}
     except UNREADABLE:
-        return _resolve_annotations_separately(owner)
+        return _resolve_type_hints_one_by_one(owner)
 
 
-def _resolve_annotations_separately(owner: Any) -> dict[str, Any]:
+def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
     """Resolve the annotations of a class or function one at a time, using Any for those that cannot be resolved.
 
     For a class, Any is written back to its annotations, because other code resolves them from the class.
@@ -389,7 +400,10 @@ def _get_parameter_default(target: Any, name: str, parameter: inspect.Parameter)
 
 
 def is_plain_value(value: Any) -> bool:
-    """Return whether a value can be written in a scenario file: scalars, and lists, mappings and configs of them."""
+    """Return whether a Python value can be written in a scenario's YAML file.
+
+    Such values are scalars, and lists, mappings and config objects that contain only such values.
+    """
     if isinstance(value, Mapping):
         return all(isinstance(key, str) and is_plain_value(inner) for key, inner in value.items())
     if isinstance(value, list | tuple):
@@ -400,7 +414,7 @@ def is_plain_value(value: Any) -> bool:
 
 
 def _convert_paths_to_strings(value: Any) -> Any:
-    """Return a default value with its paths as strings, as a scenario file would have them."""
+    """Return the default of a plugin's option with each `Path` as a string, as it is written in a scenario file."""
     if isinstance(value, Mapping):
         return {key: _convert_paths_to_strings(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -413,25 +427,35 @@ def _convert_paths_to_strings(value: Any) -> Any:
 
 
 def _adapt_type_to_yaml(annotation: Any) -> Any:
-    """Adapt a type to YAML: a path becomes an input file, and a type that YAML cannot express becomes Any."""
+    """Return the type against which a plugin's option is validated, given its parameter's annotation.
+
+    `Path` becomes the type of an input file, and a type that YAML cannot express becomes Any.
+    """
     annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
-    return _mark_paths_as_inputs(annotation) if _is_supported_option_type(annotation) else Any
+    return _mark_path_types_as_input_files(annotation) if _is_supported_option_type(annotation) else Any
 
 
-def _mark_paths_as_inputs(annotation: Any) -> Any:
-    """Return a type in which every path is marked as an input file, also inside lists and mappings."""
+def _mark_path_types_as_input_files(annotation: Any) -> Any:
+    """Return a type annotation in which every `Path`, also in lists and mappings, is marked as an input file.
+
+    The contents of input files are part of the hash that identifies a scenario.
+    """
     origin, parts = get_origin(annotation), get_args(annotation)
     if annotation is Path:
         return InputPath
     if origin is Annotated:
-        return Annotated[(_mark_paths_as_inputs(parts[0]), *parts[1:])]
+        return Annotated[(_mark_path_types_as_input_files(parts[0]), *parts[1:])]
     if origin in (Union, UnionType):  # if a string is accepted too, the value need not be a file
         return reduce(
-            or_, (NAME_OR_PATH if part is Path and str in parts else _mark_paths_as_inputs(part) for part in parts)
+            or_,
+            (
+                NAME_OR_PATH if part is Path and str in parts else _mark_path_types_as_input_files(part)
+                for part in parts
+            ),
         )
     if origin in (None, Literal):
         return annotation
-    return (list if origin in LISTS else origin)[tuple(map(_mark_paths_as_inputs, parts))]
+    return (list if origin in LISTS else origin)[tuple(map(_mark_path_types_as_input_files, parts))]
 
 
 def _is_supported_option_type(annotation: Any) -> bool:

@@ -34,18 +34,21 @@ def _list_imported_names(node: ast.AST, package: str) -> Iterator[str]:
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
         start = "." * node.level + (node.module or "")
-        start = _resolve_relative_name(start, package) if node.level else start
+        start = _resolve_relative_import(start, package) if node.level else start
         yield from ([start] if start != "." else [])
         yield from (f"{start.rstrip('.')}.{alias.name}" for alias in node.names)
     elif isinstance(node, ast.Call):
         name = _find_dynamic_import(node)
         if name.startswith("."):
-            name = _resolve_relative_name(name, package)
+            name = _resolve_relative_import(name, package)
         yield from ([name] if name.strip(".*") else [])  # a bare `*` would match everything in a script's folder
 
 
-def _resolve_relative_name(name: str, package: str) -> str:
-    """Resolve a relative import name against the module's package. The result keeps one leading dot."""
+def _resolve_relative_import(name: str, package: str) -> str:
+    """Resolve a relative import, such as `..layers` in the package `pkg.sub`, to a name such as `.pkg.layers`.
+
+    The leading dot of the result marks a name that starts at the top of the plugin's folder.
+    """
     rest = name.lstrip(".")
     parts = package.split(".") if package else []
     above = parts[: len(parts) - (len(name) - len(rest)) + 1]
@@ -57,17 +60,17 @@ def _find_dynamic_import(call: ast.Call) -> str:
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
     if function in LISTING_FUNCTIONS and arguments:
-        return f"{_evaluate_string_prefix(arguments[:1])[0]}.*"
+        return f"{_find_constant_string_prefix(arguments[:1])[0]}.*"
     if function not in IMPORT_FUNCTIONS or not arguments:
         return ""
-    name, is_complete = _evaluate_string_prefix(arguments[:1])
+    name, is_complete = _find_constant_string_prefix(arguments[:1])
     if name.startswith(".") and function == "import_module":
-        name = _evaluate_string_prefix(arguments[1:2])[0] + name  # relative to the `package` argument
+        name = _find_constant_string_prefix(arguments[1:2])[0] + name  # relative to the `package` argument
     return name if is_complete else f"{name or '.'}*"
 
 
-def _evaluate_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
-    """Evaluate as much of a string expression as is known without running it.
+def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
+    """Find, without running any code, the constant start of the module name in a call of `import_module`.
 
     Return the known prefix, and whether that prefix is the whole string.
 
@@ -85,11 +88,11 @@ def _evaluate_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
             ):
                 more, is_complete = ast.unparse(module), True
             case ast.JoinedStr(values=inner):
-                more, is_complete = _evaluate_string_prefix(inner)
+                more, is_complete = _find_constant_string_prefix(inner)
             case ast.FormattedValue(value=value):
-                more, is_complete = _evaluate_string_prefix([value])
+                more, is_complete = _find_constant_string_prefix([value])
             case ast.BinOp(left=left, op=ast.Add(), right=right):
-                more, is_complete = _evaluate_string_prefix([left, right])
+                more, is_complete = _find_constant_string_prefix([left, right])
             case ast.BinOp(left=ast.Constant(value=str(text)), op=ast.Mod()):
                 more, is_complete = text.partition("%")[0], False
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):

@@ -57,7 +57,7 @@ class _UserModuleLoader:
         self._name, self._source = name, source
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Use Python's default module creation."""
+        """Return None, which tells Python's import system to create the module object in the default way."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Execute the user's source code in a newly created module."""
@@ -67,7 +67,7 @@ class _UserModuleLoader:
             # Separate builtins, so that only these modules get the changed import order.
             module.__dict__["__builtins__"] = {
                 **vars(builtins),
-                "__import__": _make_import_function(root, self._source.script_package),
+                "__import__": _make_plugin_import_function(root, self._source.script_package),
             }
         exec(self.get_code(self._name), module.__dict__)
 
@@ -86,15 +86,18 @@ class _UserModuleLoader:
 
 
 class _UserModuleFinder:
-    """Finds the modules under `fedsim_code`, and modules whose sources were received from another machine."""
+    """An import finder for plugin code, from local folders or from source code sent by another machine.
+
+    Modules from local folders are imported under the private package name `fedsim_code`.
+    """
 
     def __init__(self) -> None:
         self.received: dict[str, ModuleSource] = {}
         self.roots: dict[str, ModuleFolder] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        """Return the spec of a module, or None if it is not user code known to this finder."""
-        source = self._find_source(name)
+        """Return the import spec (`ModuleSpec`) of a plugin's module, or None for any other module."""
+        source = self._find_module_source(name)
         if source is None:
             return None
         loader: Any = _UserModuleLoader(name, source)
@@ -103,7 +106,7 @@ class _UserModuleFinder:
             spec.submodule_search_locations = [source.package]  # becomes the package's `__path__`
         return spec
 
-    def _find_source(self, name: str) -> ModuleSource | None:
+    def _find_module_source(self, name: str) -> ModuleSource | None:
         if name in self.received:
             return self.received[name]
         package, _, rest = name.partition(".")
@@ -118,8 +121,11 @@ class _UserModuleFinder:
 _finder = _UserModuleFinder()
 
 
-class _ReceivedPackageFinder:
-    """Lists the modules of a package whose folder is on another machine, for `pkgutil.iter_modules(__path__)`."""
+class _TransferredPackageFinder:
+    """An import finder that lets `pkgutil.iter_modules` list a plugin package on a remote worker.
+
+    The worker has received the package's source code, but does not have its folder.
+    """
 
     def __init__(self, path: str) -> None:
         self._packages = [name for name, source in _finder.received.items() if source.package == path]
@@ -127,18 +133,18 @@ class _ReceivedPackageFinder:
             raise ImportError(path)
 
     def iter_modules(self, prefix: str = "") -> list[tuple[str, bool]]:
-        """Return the names of the package's received modules, and whether each one is a package."""
+        """Return (name, is_package) for each module of a plugin package whose source was sent to this worker."""
         inside = {
             n.rpartition(".")[2]: s for n, s in _finder.received.items() if n.rpartition(".")[0] in self._packages
         }
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
     def find_spec(self, name: str, target: object = None) -> None:
-        """Return None, because this finder only lists modules. `_UserModuleFinder` loads them."""
+        """Return None, so that Python leaves the import of received plugin modules to `_UserModuleFinder`."""
 
 
-def _make_import_function(root: str, beside: str) -> Any:
-    """Return the `__import__` for the modules of a folder, which prefers that folder's own modules."""
+def _make_plugin_import_function(root: str, beside: str) -> Any:
+    """Return a replacement for `__import__` in plugin code, which searches the plugin's own folder first."""
 
     def import_locally(
         name: str,
@@ -148,18 +154,18 @@ def _make_import_function(root: str, beside: str) -> Any:
         level: int = 0,
     ) -> ModuleType:
         top_name, dot, rest = name.partition(".")
-        local_name = _resolve_local_name(root, beside, top_name) if level == 0 else None
+        local_name = _resolve_user_module_name(root, beside, top_name) if level == 0 else None
         if local_name is not None:
             module = builtins.__import__(f"{local_name}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
             return module if fromlist else sys.modules[local_name]  # `import a.b` binds a
         module = builtins.__import__(name, globals, locals, fromlist or (), level)
-        return _LocalImportlib(root, beside) if module is importlib else module
+        return _PluginImportlib(root, beside) if module is importlib else module
 
     return import_locally
 
 
-class _LocalImportlib(ModuleType):
-    """`importlib` for user modules: `import_module` prefers their own folder, as `import` does."""
+class _PluginImportlib(ModuleType):
+    """A replacement for `importlib` in plugin code, whose `import_module` searches the plugin's folder first."""
 
     def __init__(self, root: str, beside: str) -> None:
         super().__init__(importlib.__name__, importlib.__doc__)
@@ -172,18 +178,18 @@ class _LocalImportlib(ModuleType):
         """Import a module by name, looking in the user's folder before the usual places."""
         top_name, dot, rest = name.partition(".")
         local_name = (
-            _resolve_local_name(*self._where, top_name) if top_name else None
+            _resolve_user_module_name(*self._where, top_name) if top_name else None
         )  # a relative name begins with its dot
         return importlib.import_module(name if local_name is None else f"{local_name}{dot}{rest}", package)
 
 
-def _resolve_local_name(root: str, beside: str, top_name: str) -> str | None:
+def _resolve_user_module_name(root: str, beside: str, top_name: str) -> str | None:
     """Return the full name of the user's module that `import <top_name>` refers to, or None if there is none."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
         dotted = folder.resolve_bare_name(top_name)
         return dotted and folder.get_full_name(dotted)
-    sibling = [f"{root}.{beside}.{top_name}"] if beside and not _is_installed(top_name) else []
+    sibling = [f"{root}.{beside}.{top_name}"] if beside and not _is_installed_module(top_name) else []
     return next((name for name in (*sibling, f"{root}.{top_name}") if name in _finder.received), None)
 
 
@@ -202,7 +208,7 @@ class ModuleFolder:
         self.loaded: dict[str, ModuleSource] = {}
 
     def get_full_name(self, dotted: str) -> str:
-        """Return the name under which a module of this folder appears in `sys.modules`."""
+        """Return the key in `sys.modules` of a user's module, which is its name with the plugin folder's prefix."""
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
     def has_module(self, top_name: str) -> bool:
@@ -221,13 +227,16 @@ class ModuleFolder:
         return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not is_importable(top_name)
 
     def resolve_bare_name(self, top_name: str) -> str | None:
-        """Return the dotted name of the module in this folder that `import <top_name>` refers to, or None."""
+        """Return the dotted name of the user's module that `import <top_name>` refers to in this plugin folder.
+
+        Return None if the folder has no such module.
+        """
         sibling = f"{self.script_package}.{top_name}"
         if (
             self.script_package
             and top_name != "fedsim"
             and self._contains_module(sibling, top_name)
-            and not _is_installed(top_name)
+            and not _is_installed_module(top_name)
         ):
             return sibling
         return top_name if self.has_module(top_name) else None
@@ -255,12 +264,12 @@ class ModuleFolder:
             return ModuleSource(file, stream.read(), None if file == f"{base}.py" else base, self.script_package)
 
     def has_changed(self) -> bool:
-        """Return whether any imported file has changed since it was imported."""
+        """Return whether any source file in this plugin folder has been edited since it was imported."""
         return bool(self.list_changed_files())
 
     def list_changed_files(self) -> list[str]:
-        """Return the files that have changed since they were imported."""
-        return [source.path for source in self.loaded.values() if not _is_source_unchanged(source)]
+        """Return the source files in this plugin folder that have been edited since they were imported."""
+        return [source.path for source in self.loaded.values() if not _is_source_file_unchanged(source)]
 
     def collect_sources(self, dotted: str) -> dict[str, ModuleSource]:
         """Return the source code of a module and of all modules that it imports from this folder, by name.
@@ -290,7 +299,7 @@ class ModuleFolder:
         return modules
 
     def _list_modules(self, start: str) -> list[str]:
-        """Return all modules whose names begin with a prefix, including their submodules."""
+        """Return the modules in this plugin folder whose names begin with a prefix, including their submodules."""
         package, dot, begins = start.rpartition(".")
         base = os.path.join(self.path, *package.split("."))
         entries = os.listdir(base) if os.path.isdir(base) else []
@@ -320,7 +329,7 @@ def is_importable(top_name: str) -> bool:
         return False
 
 
-def _is_installed(top_name: str) -> bool:
+def _is_installed_module(top_name: str) -> bool:
     """Return whether a module name belongs to the standard library or to an installed package."""
     if top_name in sys.stdlib_module_names:
         return True
@@ -332,7 +341,7 @@ def _is_installed(top_name: str) -> bool:
     return any(is_installed_file(path) for path in paths if path)
 
 
-def _is_source_unchanged(source: ModuleSource) -> bool:
+def _is_source_file_unchanged(source: ModuleSource) -> bool:
     try:
         with open(source.path, "rb") as stream:
             return stream.read() == source.text
@@ -341,7 +350,7 @@ def _is_source_unchanged(source: ModuleSource) -> bool:
 
 
 def _list_module_and_parents(dotted: str) -> list[str]:
-    """Return a module and the packages it is in: importing it executes all of them."""
+    """Return the names of a module and of its parent packages, all of which run when the module is imported."""
     parts = dotted.split(".")
     return [".".join(parts[: k + 1]) for k in range(len(parts))]
 
@@ -419,7 +428,7 @@ def _install_import_hooks() -> None:
     if _finder not in sys.meta_path:
         # First, or Python's own finders would load submodules from `__path__` with the ordinary import order.
         sys.meta_path.insert(0, _finder)
-        sys.path_hooks.append(_ReceivedPackageFinder)
+        sys.path_hooks.append(_TransferredPackageFinder)
 
 
 def locate_user_module(module: str) -> tuple[ModuleFolder, str] | None:

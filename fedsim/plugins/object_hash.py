@@ -24,7 +24,7 @@ def hash_object_contents(target: Any) -> str:
     """
     writer = _HashingWriter()
     try:
-        _ComparingPickler(writer, protocol=PROTOCOL).dump(target)
+        _ContentHashingPickler(writer, protocol=PROTOCOL).dump(target)
     except Exception:  # a user's object can raise anything
         return ""
     return writer.sum.hexdigest()
@@ -32,7 +32,7 @@ def hash_object_contents(target: Any) -> str:
 
 def has_random_generator(target: Any) -> bool:
     """Return whether an object holds a random generator of Python, NumPy or PyTorch, or cannot be inspected."""
-    finder = _GeneratorFinder(_HashingWriter(), protocol=PROTOCOL)
+    finder = _RandomGeneratorFinder(_HashingWriter(), protocol=PROTOCOL)
     try:
         finder.dump(target)
     except Exception:  # a user's object can raise anything
@@ -51,15 +51,21 @@ class _HashingWriter:
         return len(data)
 
 
-class _ComparingPickler(pickle.Pickler):
-    """Pickles objects only to compare them, so it also accepts classes and functions that cannot be imported."""
+class _ContentHashingPickler(pickle.Pickler):
+    """A pickler whose output is only hashed, to detect whether an object has changed.
+
+    The output is never unpickled, so classes and functions that cannot be imported are accepted too.
+    """
 
     def reducer_override(self, value: Any) -> Any:
-        """Return the representation of an object for hashing. Its state comes last, because it may contain cycles."""
+        """Tell pickle how to serialize an object for hashing, even if it is a local function or an open file.
+
+        The object's state comes last in the returned tuple, because the state may contain reference cycles.
+        """
         if isinstance(value, ModuleType):
             return str, (value.__name__,)
         if isinstance(value, FunctionType | type):
-            if _is_importable(value):
+            if _is_importable_by_name(value):
                 return NotImplemented
             contents = (
                 dict(_list_function_dependencies(value)) if isinstance(value, FunctionType) else dict(vars(value))
@@ -71,7 +77,7 @@ class _ComparingPickler(pickle.Pickler):
             return str, (f"{type(value).__qualname__} {id(value)}",)
 
 
-class _GeneratorFinder(_ComparingPickler):
+class _RandomGeneratorFinder(_ContentHashingPickler):
     """A pickler that records whether the pickled object contains a random generator."""
 
     found = False
@@ -82,8 +88,8 @@ class _GeneratorFinder(_ComparingPickler):
         return super().reducer_override(value)
 
 
-def _is_importable(value: Any) -> bool:
-    """Return whether a function or class is found by its name in a module that has a file."""
+def _is_importable_by_name(value: Any) -> bool:
+    """Return whether a function or class can be imported by name from a module file, as pickle requires."""
     resolved: Any = sys.modules.get(value.__module__ or "")
     if resolved is None or value.__module__ == "__main__" or not getattr(resolved, "__file__", None):
         return bool(value.__module__ == "builtins")
@@ -101,10 +107,10 @@ def _list_function_dependencies(function: FunctionType) -> Iterator[tuple[str, A
             yield f"of {name}", cell.cell_contents
     variables = function.__globals__
     yield from (
-        (name, variables[name]) for name in sorted(_collect_global_names(function.__code__)) if name in variables
+        (name, variables[name]) for name in sorted(_collect_used_global_names(function.__code__)) if name in variables
     )
 
 
-def _collect_global_names(code: CodeType) -> set[str]:
-    inner = (_collect_global_names(part) for part in code.co_consts if isinstance(part, CodeType))
+def _collect_used_global_names(code: CodeType) -> set[str]:
+    inner = (_collect_used_global_names(part) for part in code.co_consts if isinstance(part, CodeType))
     return {*code.co_names}.union(*inner)

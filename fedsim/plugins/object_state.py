@@ -48,12 +48,18 @@ def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) ->
 
 
 def find_changed_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
-    """Compare two sets of hashes by name, and return the names of the values that are new or have changed."""
+    """Return the names of the variables that are new or have changed between two snapshots of user code's state.
+
+    `before` and `after` map each variable's name to the hash of its value.
+    """
     return [name for name, value in after.items() if before.get(name) != value]
 
 
 def hash_module_variables(owner: Any) -> dict[str, bytes]:
-    """Return hashes of the global variables in the user's files that an object or a function depends on."""
+    """Hash the global variables of the user's source files that an object or a function depends on.
+
+    Comparing the hashes from two calls shows whether user code has changed a global variable.
+    """
     return {
         f"{name} in {file}": digest
         for file, variables in _collect_module_variables(owner)
@@ -114,13 +120,13 @@ def _get_module_file(module: str) -> str:
 
 def _hash_value(value: Any, known: Collection[int]) -> bytes:
     for fast in (True, False):
-        sink = _HashSink()
-        reader = _StatePickler(sink, known)
+        sink = _SizeLimitedHashWriter()
+        reader = _StateHashingPickler(sink, known)
         # Without pickle's memo, equal values give equal bytes even if they share parts. Cycles need the memo.
         reader.fast = fast
         try:
             reader.dump(value)
-        except _TooLargeError:
+        except _TooLargeToHashError:
             sink.digest.update(str(len(value) if hasattr(value, "__len__") else "").encode())
         except Exception:  # a reference cycle
             continue
@@ -128,31 +134,37 @@ def _hash_value(value: Any, known: Collection[int]) -> bytes:
     return b""
 
 
-class _TooLargeError(Exception):
-    """A value is too large to hash completely."""
+class _TooLargeToHashError(Exception):
+    """A variable of user code exceeds `MAX_HASHED_BYTES`, so it cannot be hashed completely to detect changes."""
 
 
-class _HashSink:
+class _SizeLimitedHashWriter:
     def __init__(self) -> None:
         self.digest, self.size = blake2b(digest_size=16), 0
 
     def write(self, data: Any) -> None:
         self.size += len(data)
         if self.size > MAX_HASHED_BYTES:
-            raise _TooLargeError
+            raise _TooLargeToHashError
         self.digest.update(data)
 
 
-class _StatePickler(pickle.Pickler):
-    """A pickler that represents code by its location, and arrays and tensors by a checksum."""
+class _StateHashingPickler(pickle.Pickler):
+    """A pickler that serializes the state of user code for hashing, so that changes to it can be detected.
 
-    def __init__(self, sink: _HashSink, known: Collection[int]) -> None:
+    It represents functions and classes by their source location, and arrays and tensors by a checksum.
+    """
+
+    def __init__(self, sink: _SizeLimitedHashWriter, known: Collection[int]) -> None:
         super().__init__(sink, protocol=5)
         self._ignored_ids, self._torch = known, cast(Any, sys.modules.get("torch"))
         self._checksums: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        """Return what to hash for an object. pickle does not call this for plain values, which keeps them fast."""
+        """Tell pickle what to write in place of an object, such as a tensor's checksum, when user state is hashed.
+
+        pickle does not call this method for numbers, strings and built-in containers, so they stay fast.
+        """
         if value is tuple or type(value) in dispatch_table:  # the results below are built with `tuple`
             return NotImplemented
         if id(value) in self._ignored_ids:
@@ -163,12 +175,12 @@ class _StatePickler(pickle.Pickler):
             location = None if code is None else (code.co_filename, code.co_firstlineno)
             return tuple, ((getattr(value, "__qualname__", value.__name__), location),)
         try:
-            reduced = self._represent_value(value)
+            reduced = self._convert_value_for_hashing(value)
         except Exception:  # a lock, an open file
             reduced = type(value).__qualname__
         return (tuple, ((reduced,),)) if isinstance(reduced, str) else reduced
 
-    def _represent_value(self, value: Any) -> Any:
+    def _convert_value_for_hashing(self, value: Any) -> Any:
         if isinstance(value, np.memmap) and not value.flags.writeable:  # read-only, and possibly huge
             return "mapped"
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:

@@ -46,7 +46,7 @@ def rejecting_unseeded_generators() -> Iterator[None]:
     ------
     UnseededError : at the user's line that creates the generator.
     """
-    _install_entropy_guards()
+    _install_unseeded_generator_checks()
     token = _is_rejecting.set(True)
     try:
         yield
@@ -94,7 +94,10 @@ def seed_generators(number: int) -> None:
 
 
 def get_generator_states() -> tuple[Any, ...]:
-    """Return the states of the global generators. Comparing two results shows whether code drew random numbers."""
+    """Return the states of the global random generators of Python, NumPy and PyTorch.
+
+    Comparing the states before and after a call shows whether the call drew random numbers.
+    """
     legacy: Any = np.random.get_state()  # noqa: NPY002
     generator = getattr(sys.modules.get("torch"), "default_generator", None)
     torch_state = None if generator is None else generator.get_state().numpy().tobytes()
@@ -106,17 +109,22 @@ def holds_generator_lock() -> bool:
     return bool(_generator_lock._is_owned())  # type: ignore[attr-defined]
 
 
-def _install_entropy_guards() -> None:
+def _install_unseeded_generator_checks() -> None:
     """Patch the functions that seed generators from the operating system, so that they can reject user code."""
     torch: Any = sys.modules.get("torch")
     targets: list[tuple[Any, str, Callable[[Any], Any]]] = [
-        (random.Random, "seed", _guard_seed_method),
+        (random.Random, "seed", _make_seed_method_require_seed),
         (random, "seed", lambda bound: bound.__self__.seed),  # rebind it to the wrapped method
-        (np.random.bit_generator, ENTROPY, partial(_guard_entropy_source, what="a numpy generator without a seed")),
+        (
+            np.random.bit_generator,
+            ENTROPY,
+            partial(_make_entropy_source_reject_unseeded, what="a numpy generator without a seed"),
+        ),
     ]
     if hasattr(torch, "seed"):
         targets += [
-            (holder, "seed", partial(_guard_entropy_source, what="torch.seed()")) for holder in (torch, torch.random)
+            (holder, "seed", partial(_make_entropy_source_reject_unseeded, what="torch.seed()"))
+            for holder in (torch, torch.random)
         ]
     for holder, name, wrap in targets:
         if (name, holder) not in _replaced:
@@ -124,26 +132,26 @@ def _install_entropy_guards() -> None:
             setattr(holder, name, wrap(getattr(holder, name)))
 
 
-def _guard_seed_method(seed: Any) -> Any:
+def _make_seed_method_require_seed(seed: Any) -> Any:
     def guarded_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
         if a is None and _is_rejecting.get() and _is_unseeded_user_code(sys._getframe(1)):
-            raise UnseededError(_format_unseeded_message("Python's random without a seed"))
+            raise UnseededError(_format_missing_seed_error("Python's random without a seed"))
         seed(self, a, version)
 
     return guarded_seed
 
 
-def _guard_entropy_source(get_entropy: Any, what: str) -> Any:
+def _make_entropy_source_reject_unseeded(get_entropy: Any, what: str) -> Any:
     def guarded_source(*args: Any) -> Any:
         if _is_rejecting.get() and _is_unseeded_user_code(sys._getframe(1)):
-            raise UnseededError(_format_unseeded_message(what))
+            raise UnseededError(_format_missing_seed_error(what))
         return get_entropy(*args)
 
     return guarded_source
 
 
 def _is_unseeded_user_code(frame: FrameType) -> bool:
-    """Return whether a stack frame that asks for system entropy is user code that gave no seed.
+    """Return whether the stack frame that is creating a random generator is user code that passed no seed.
 
     A call with `key` counts as seeded, because NumPy's Philox reads entropy even when it is given a key.
     """
@@ -157,5 +165,5 @@ def _is_unseeded_user_code(frame: FrameType) -> bool:
     return not re.search(r"\bkey\b", text)
 
 
-def _format_unseeded_message(what: str) -> str:
+def _format_missing_seed_error(what: str) -> str:
     return f"{what} is not reproducible; give it a seed, or use the generator that fedsim passes to your code"

@@ -103,7 +103,7 @@ class PluginRef:
 
     @property
     def is_hashed(self) -> bool:
-        """Whether the plugin's source or contents are part of the run's hash."""
+        """Whether the hash that identifies a run covers this plugin's source code or, for a dataset, its examples."""
         return self.has_content_hash or not self.must_be_sent
 
     @property
@@ -125,7 +125,10 @@ class PluginRef:
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
     def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
-        """Return a copy that records the plugin's option keys, and the folder that their relative paths start from."""
+        """Return a copy of this plugin reference that also records which options the scenario sets for the plugin.
+
+        The copy also records the folder against which relative paths in these options are resolved.
+        """
         return replace(self, option_keys=keys, folder=os.path.abspath(folder))
 
     def collect_sources(self) -> dict[str, ModuleSource]:
@@ -147,10 +150,10 @@ class PluginRef:
         if not self.module:
             return PluginRef, (self.text, self.target, {}, "", "", self.option_keys, None, False, self.folder)
         fields = str(self.text), self.module, self.name, dict(self.files), self.option_keys, self.folder
-        return _rebuild_reference, (self.collect_sources(), *fields)
+        return _unpickle_plugin_ref, (self.collect_sources(), *fields)
 
 
-def _rebuild_reference(
+def _unpickle_plugin_ref(
     sources: Mapping[str, ModuleSource],
     text: str,
     module: str,
@@ -160,7 +163,7 @@ def _rebuild_reference(
     folder: str,
 ) -> PluginRef:
     register_received_sources(sources)
-    target = _resolve_attribute(importlib.import_module(module), name, module)
+    target = _get_plugin_from_module(importlib.import_module(module), name, module)
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
@@ -171,17 +174,20 @@ class ValueWithSources:
         self._value, self._sources = value, sources
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unwrap_value, (TransferredSources(self._sources), self._value)
+        return _unpickle_value_after_sources, (TransferredSources(self._sources), self._value)
 
 
 class TransferredSources(dict[str, ModuleSource]):
-    """Source code that becomes importable when it is unpickled on a worker, before the objects that need it."""
+    """A plugin's source code, packed for sending to a worker. Unpickling it makes the code importable there.
+
+    It is unpickled before the objects whose classes it defines.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return register_received_sources, (dict(self),)
 
 
-def _unwrap_value(_: None, value: Any) -> Any:
+def _unpickle_value_after_sources(_: None, value: Any) -> Any:
     return value
 
 
@@ -228,21 +234,22 @@ def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
     if isinstance(reference, ObjectReference):
         return resolve_object(reference.target, reference)
     if not is_reference(reference):
-        return replace(_resolve_in_module(find_entry_points(group)[reference].value, folder), text=reference)
+        return replace(_load_plugin_from_module(find_entry_points(group)[reference].value, folder), text=reference)
     path, _, name = reference.rpartition(":")
     if path == OBJECT_PREFIX:
         raise InvalidPluginError(
-            f"{name} was passed as a Python object that has no source file; pass the same object again"
+            f"{name} was passed as a Python object that has no source file, so fedsim cannot load it from the "
+            "saved scenario; pass the same object again"
         )
     if not path or not name:
         path, name = (path or name), ""
     if _is_file_path(path):
         file = os.path.normpath(resolve_path(path, folder))
-        return _resolve_in_file(reference, path, file, name)
-    return _resolve_in_module(reference, folder)
+        return _load_plugin_from_file(reference, path, file, name)
+    return _load_plugin_from_module(reference, folder)
 
 
-def _resolve_in_file(reference: str, path: str, file: str, name: str) -> PluginRef:
+def _load_plugin_from_file(reference: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
         python_files = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
@@ -253,17 +260,17 @@ def _resolve_in_file(reference: str, path: str, file: str, name: str) -> PluginR
         raise InvalidPluginError(
             f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
         )
-    folder, dotted = _import_or_raise(partial(open_folder_for_file, file), file)
-    module = _import_or_raise(partial(import_from_folder, folder, dotted), file)
-    return _build_local_ref(reference, _resolve_attribute(module, name, file, path), folder, dotted, name)
+    folder, dotted = _import_or_raise_plugin_error(partial(open_folder_for_file, file), file)
+    module = _import_or_raise_plugin_error(partial(import_from_folder, folder, dotted), file)
+    return _build_ref_to_user_file(reference, _get_plugin_from_module(module, name, file, path), folder, dotted, name)
 
 
-def _build_local_ref(text: str, target: Any, folder: ModuleFolder, dotted: str, name: str) -> PluginRef:
+def _build_ref_to_user_file(text: str, target: Any, folder: ModuleFolder, dotted: str, name: str) -> PluginRef:
     files = _list_source_files(folder, dotted, name)
     return PluginRef(text, target, files, folder.get_full_name(dotted), name, import_folder=folder)
 
 
-def _resolve_in_module(reference: str, folder: str) -> PluginRef:
+def _load_plugin_from_module(reference: str, folder: str) -> PluginRef:
     dotted, _, name = reference.partition(":")
     if not all(part.isidentifier() for part in dotted.split(".")):
         raise InvalidPluginError(
@@ -273,17 +280,19 @@ def _resolve_in_module(reference: str, folder: str) -> PluginRef:
     for search_folder in (folder, os.getcwd()) if top not in sys.modules and not is_importable(top) else ():
         if ModuleFolder(search_folder).has_module(top):
             local = open_folder(search_folder)
-            module = _import_or_raise(partial(import_from_folder, local, dotted), reference)
-            return _build_local_ref(reference, _resolve_attribute(module, name, dotted, dotted), local, dotted, name)
-    module = _import_or_raise(partial(importlib.import_module, dotted), reference)
+            module = _import_or_raise_plugin_error(partial(import_from_folder, local, dotted), reference)
+            return _build_ref_to_user_file(
+                reference, _get_plugin_from_module(module, name, dotted, dotted), local, dotted, name
+            )
+    module = _import_or_raise_plugin_error(partial(importlib.import_module, dotted), reference)
     home = _find_import_root(module)
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(
-        reference, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, import_folder=home
+        reference, _get_plugin_from_module(module, name, dotted, dotted), files, dotted, name, import_folder=home
     )
 
 
-def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
+def _import_or_raise_plugin_error(importing: Callable[[], Any], what: str) -> Any:
     try:
         return importing()
     except KeyboardInterrupt:
@@ -292,7 +301,7 @@ def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
         raise InvalidPluginError(f"{what} cannot be imported: {format_error(error)}") from error
 
 
-def _resolve_attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:
+def _get_plugin_from_module(module: ModuleType, name: str, where: str, path: str = "") -> Any:
     defined = [
         n for n, v in vars(module).items() if not n.startswith("_") and getattr(v, "__module__", "") == module.__name__
     ]
@@ -330,7 +339,7 @@ def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str
 
 
 def _find_import_root(module: ModuleType) -> ModuleFolder | None:
-    """Return the import root of a user's module, or None for an installed package or fedsim itself."""
+    """Return the folder from which a user's module was imported, or None for an installed package or fedsim."""
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or is_installed_file(file) or module.__name__.startswith("fedsim."):
         return None
@@ -359,7 +368,9 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
 
 
 def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
-    """Describe a Python object as a plugin: by its source file if it has one, and otherwise as an in-memory object.
+    """Return the `PluginRef` of a class, function or object that the user passed from Python as a plugin.
+
+    The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object.
 
     `text` is the object's reference if that is known already. If the object is a dataset, `hashing` says how many of
     its examples are hashed to identify it.
@@ -367,8 +378,13 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")
     is_definition = inspect.isclass(target) or inspect.isfunction(target)
-    if not is_definition or module is None or "<" in name or not _is_defined_in_file(module, name, target):
-        reference = text or _build_content_reference(target, hashing) or f"{OBJECT_PREFIX}:{name}"
+    if (
+        not is_definition
+        or module is None
+        or "<" in name
+        or not _is_object_defined_in_module_file(module, name, target)
+    ):
+        reference = text or _build_dataset_hash_reference(target, hashing) or f"{OBJECT_PREFIX}:{name}"
         return PluginRef(
             ObjectReference.from_object(reference, target),
             target,
@@ -379,7 +395,7 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
     if location is not None:
         folder, dotted = location
         reference = text or f"{folder.find_file(dotted)}:{name}"
-        return _build_local_ref(ObjectReference.from_object(reference, target), target, folder, dotted, name)
+        return _build_ref_to_user_file(ObjectReference.from_object(reference, target), target, folder, dotted, name)
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
@@ -394,8 +410,11 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
     )
 
 
-def _build_content_reference(target: Any, hashing: Hashing) -> str:
-    """Return a name for an in-memory dataset that contains the hash of its examples; empty for other objects."""
+def _build_dataset_hash_reference(target: Any, hashing: Hashing) -> str:
+    """Return a plugin reference string that identifies an in-memory dataset by the hash of its examples.
+
+    Return an empty string if the object is not a dataset, or if `hashing` is "none".
+    """
     if hashing == "none":
         return ""
     prefix, digest = (
@@ -404,7 +423,7 @@ def _build_content_reference(target: Any, hashing: Hashing) -> str:
     return digest and prefix + digest
 
 
-def _is_defined_in_file(module: ModuleType, name: str, target: Any) -> bool:
+def _is_object_defined_in_module_file(module: ModuleType, name: str, target: Any) -> bool:
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or not os.path.isfile(file):
         return False

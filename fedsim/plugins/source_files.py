@@ -25,12 +25,12 @@ def is_library_file(file: str) -> bool:
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
         or path.startswith(FEDSIM_FOLDER + os.sep)
         or is_installed_file(path)
-        or _is_editable_source(file)
+        or _is_in_strategies_or_clients_folder(file)
     )
 
 
-def _is_editable_source(file: str) -> bool:
-    """Return whether a file is in `strategies/` or `clients/` of a fedsim checkout."""
+def _is_in_strategies_or_clients_folder(file: str) -> bool:
+    """Return whether a file is in the folders `strategies/` or `clients/` of fedsim's source code."""
     real_path = os.path.realpath(file)
     folders = (os.path.realpath(os.path.join(FEDSIM_FOLDER, name)) for name in ("strategies", "clients"))
     return real_path.startswith(tuple(f"{folder}{os.sep}" for folder in folders))

@@ -26,12 +26,12 @@ def find_edited_files(files: Collection[str]) -> list[str]:
     edited = (
         str(vars(module).get("__file__"))
         for module in modules
-        if vars(module).get("__file__") in files and _was_edited(module)
+        if vars(module).get("__file__") in files and _was_module_edited_since_import(module)
     )
     return sorted({*edited})
 
 
-def _was_edited(module: ModuleType) -> bool:
+def _was_module_edited_since_import(module: ModuleType) -> bool:
     try:
         with open(str(module.__file__), "rb") as stream:
             text, written = stream.read(), int(os.fstat(stream.fileno()).st_mtime)
@@ -40,7 +40,7 @@ def _was_edited(module: ModuleType) -> bool:
     spec, before = _first_sources.get(module, (None, None))
     if before is not None and spec is module.__spec__:
         return text != before and _compile_source(text) != _compile_source(before)
-    cached = _read_cached_code(module, written, len(text))
+    cached = _read_cached_bytecode(module, written, len(text))
     if cached is not None and cached != _compile_source(text):
         return True
     _first_sources[module] = module.__spec__, text
@@ -54,7 +54,7 @@ def _compile_source(text: bytes) -> CodeType | None:
         return None
 
 
-def _read_cached_code(module: ModuleType, written: int, size: int) -> CodeType | None:
+def _read_cached_bytecode(module: ModuleType, written: int, size: int) -> CodeType | None:
     """Return the bytecode that a module had before its file was edited, by reading it from `__pycache__`.
 
     Return None if the file's time and size are unchanged, or if Python may not have written the cache.
@@ -75,7 +75,7 @@ def _read_cached_code(module: ModuleType, written: int, size: int) -> CodeType |
 
 
 def _strip_line_numbers(code: CodeType) -> CodeType:
-    """Return the code without line numbers, so that editing a comment does not count as a change."""
+    """Return a code object without line numbers, so that editing a comment does not count as a changed module."""
     constants = tuple(
         _strip_line_numbers(constant) if isinstance(constant, CodeType) else constant for constant in code.co_consts
     )

@@ -32,7 +32,7 @@ def find_optional_arguments(train: Callable[..., object], *, unbound: bool = Fal
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the config class for `client: {work: {name: ...}}` from a user's class."""
+    """Build the dataclass that holds the options of a user's local training method (`client.work` in a scenario)."""
     target, train = plugin_ref.target, getattr(plugin_ref.target, "train", None)
     if inspect.isroutine(target) or not callable(train):
         raise build_mismatch_error(extension_point, plugin_ref)

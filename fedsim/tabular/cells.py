@@ -176,7 +176,7 @@ def read_cells(
     rows: Iterable[Record] = islice(candidate.records(), header.start, None)
     is_json = candidate.delimiter is None and candidate.sheet is None
     rows = _iterate_data_rows(rows, written, len(header.names), has_comments=not is_json)  # JSON's are already skipped.
-    return _collect_columns(path, header, candidate, rows)
+    return _transpose_rows_to_columns(path, header, candidate, rows)
 
 
 def _has_row_names(sample: Sequence[Record], width: int) -> bool:
@@ -196,18 +196,20 @@ def _iterate_data_rows(
             continue
         if has_comments and first.startswith(("#", "```")) and is_comment(cells, width):
             continue
-        if first.casefold() == first_name and _repeats_header(cells, keys):
+        if first.casefold() == first_name and _is_repeated_header_row(cells, keys):
             continue
         yield line, cells
 
 
-def _repeats_header(cells: list[str], keys: list[str]) -> bool:
+def _is_repeated_header_row(cells: list[str], keys: list[str]) -> bool:
     return len(cells) >= len(keys) and all(
         normalize_column_name(cell) == key for cell, key in zip(cells, keys, strict=False)
     )
 
 
-def _collect_columns(path: Path, header: TableHeader, candidate: ParseCandidate, rows: Iterable[Record]) -> TableCells:
+def _transpose_rows_to_columns(
+    path: Path, header: TableHeader, candidate: ParseCandidate, rows: Iterable[Record]
+) -> TableCells:
     width, named = len(header.names), len(drop_trailing_empty_cells(list(header.names)))
     chunks: list[list[str]] = [[] for _ in range(width)]
     lines, irregular = array("q"), {}

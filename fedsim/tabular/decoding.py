@@ -41,18 +41,22 @@ def read_bytes(path: Path) -> bytes:
         content = _decompress(path.read_bytes())
         if content[257:265] in (b"ustar\x0000", b"ustar  \x00"):
             with tarfile.open(fileobj=io.BytesIO(content)) as tar:
-                member = tar.extractfile(_get_only_member(path, [entry.name for entry in tar if entry.isfile()]))
+                member = tar.extractfile(
+                    _get_only_file_in_archive(path, [entry.name for entry in tar if entry.isfile()])
+                )
                 return member.read() if member else b""
         if content.startswith(b"PK\x03\x04") and not is_workbook(content):
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
-                return archive.read(_get_only_member(path, [name for name in archive.namelist() if name[-1:] != "/"]))
+                return archive.read(
+                    _get_only_file_in_archive(path, [name for name in archive.namelist() if name[-1:] != "/"])
+                )
     except (*_DAMAGED_FILE_ERRORS, tarfile.TarError) as error:
         raise ReadError(path, f"cannot be read: {getattr(error, 'strerror', None) or error}") from None
     return content
 
 
 def is_workbook(content: bytes) -> bool:
-    """Return whether the content is an Excel workbook (.xlsx)."""
+    """Return whether a file's bytes are an Excel workbook (.xlsx)."""
     return content.startswith(b"PK\x03\x04") and b"xl/workbook." in content
 
 
@@ -70,7 +74,7 @@ def _decompress(content: bytes) -> bytes:
     return content
 
 
-def _get_only_member(path: Path, names: list[str]) -> str:
+def _get_only_file_in_archive(path: Path, names: list[str]) -> str:
     files = [name for name in names if not Path(name).name.startswith(".")]  # macOS adds hidden files.
     if len(files) != 1:
         raise ReadError(path, f"the archive holds {len(files)} files; extract the one that fedsim should read")
@@ -124,7 +128,10 @@ def _detect_unicode_encoding(content: bytes) -> str | None:
 
 
 def _decode_cp1252(content: bytes, path: Path, line: int) -> str:
-    """Decode content that is not UTF-8. Nearly all bytes are valid cp1252, so check that the result is plausible."""
+    """Decode a table file that is not UTF-8 as Windows-1252, and check that the resulting text is plausible.
+
+    The check is needed because nearly all bytes are valid in Windows-1252.
+    """
     if b"\x00" in content[:_SAMPLE_BYTES]:
         raise ReadError(path, "is not a text file")
     if _UTF8_SEQUENCE.search(content):
@@ -134,12 +141,12 @@ def _decode_cp1252(content: bytes, path: Path, line: int) -> str:
         text = content.decode("cp1252")
     except UnicodeDecodeError:
         text = None
-    if text is None or _looks_like_other_encoding(content[:_SAMPLE_BYTES]):
+    if text is None or _looks_like_non_cp1252_text(content[:_SAMPLE_BYTES]):
         raise ReadError(path, "is not text in UTF-8, UTF-16 or cp1252; save the file as UTF-8", line, "encoding")
     return text
 
 
-def _looks_like_other_encoding(sample: bytes) -> bool:
+def _looks_like_non_cp1252_text(sample: bytes) -> bool:
     # charset-normalizer gets only the doubtful words. In a table of numbers, it would not notice them.
     """Return whether text seems to use an encoding other than cp1252, such as one for Cyrillic or Japanese."""
     words = dict.fromkeys(_OTHER_SCRIPT.findall(sample))

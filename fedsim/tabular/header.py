@@ -40,7 +40,10 @@ class TableHeader:
 
     @property
     def score(self) -> tuple[bool, bool, float]:
-        """How plausible this header is, as a sort key. The delimiter or sheet with the highest score is used."""
+        """A sort key for how likely this row is the table's real header.
+
+        The file is read with the delimiter or Excel sheet whose header has the highest score.
+        """
         return self.is_match, len(self.names) > 1, self.regularity
 
 
@@ -95,8 +98,8 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     for index, cells in rows:
         if (
             wanted <= set(map(normalize_column_name, cells))
-            and _count_filled_cells(cells) > 1
-            and _are_titles_or_comments(sample[:index], cells)
+            and _count_nonempty_cells(cells) > 1
+            and _are_rows_titles_or_comments(sample[:index], cells)
         ):
             header = _build_header(sample, index, cells, is_match=True)
             if header.regularity or not cells[0].startswith("#"):
@@ -105,7 +108,7 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     full = (
         row
         for row in rows
-        if len(row[1]) == width and _count_filled_cells(row[1]) > 1 and not is_comment(row[1], width)
+        if len(row[1]) == width and _count_nonempty_cells(row[1]) > 1 and not is_comment(row[1], width)
     )
     return _build_header(sample, *next(full, rows[0]), is_match=False)
 
@@ -115,11 +118,11 @@ def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> T
     rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
-    data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
+    data = (row for row in rows if _count_nonempty_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
     start, first = next(data, rows[0])
     is_match = len(drop_trailing_empty_cells(first)) <= len(names) <= len(first)
     return TableHeader(
-        start, sample[start][0], tuple(names), is_match, _measure_full_row_fraction(sample[start:], len(names))
+        start, sample[start][0], tuple(names), is_match, _compute_share_of_rows_with_width(sample[start:], len(names))
     )
 
 
@@ -130,20 +133,20 @@ def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_
         sample[index][0],
         names,
         is_match,
-        _measure_full_row_fraction(sample[index + 1 :], len(drop_trailing_empty_cells(cells))),
+        _compute_share_of_rows_with_width(sample[index + 1 :], len(drop_trailing_empty_cells(cells))),
     )
 
 
-def _measure_full_row_fraction(records: Sequence[Record], width: int) -> float:
+def _compute_share_of_rows_with_width(records: Sequence[Record], width: int) -> float:
     rows = [cells for _, cells in records if not is_blank(cells)]
     return sum(len(drop_trailing_empty_cells(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
 
-def _count_filled_cells(cells: list[str]) -> int:
+def _count_nonempty_cells(cells: list[str]) -> int:
     return sum(1 for cell in cells if cell.strip())
 
 
-def _are_titles_or_comments(above: Sequence[Record], header: list[str]) -> bool:
+def _are_rows_titles_or_comments(above: Sequence[Record], header: list[str]) -> bool:
     """Return whether the rows above a possible header are titles and comments, so that skipping them loses no data."""
     uncommented = [cells for _, cells in above if is_blank(cells) or not cells[0].lstrip().startswith("#")]
     rows = [cells for cells in uncommented if not is_blank(cells)]
@@ -152,4 +155,4 @@ def _are_titles_or_comments(above: Sequence[Record], header: list[str]) -> bool:
     if any(map(_FRACTION.fullmatch, header)):  # This is a data row in which a value equals a column name.
         return False
     is_set_apart = is_blank(uncommented[-1]) and len(rows) < 3
-    return is_set_apart or all(_count_filled_cells(cells) < _count_filled_cells(header) for cells in rows)
+    return is_set_apart or all(_count_nonempty_cells(cells) < _count_nonempty_cells(header) for cells in rows)

@@ -54,14 +54,16 @@ class NumericColumn:
 
 
 def normalize_number(cell: str, mark: DecimalMark) -> str | None:
-    """Rewrite a cell's number so that `float` can parse it. Return "nan" for a missing value, and None for text.
+    """Rewrite the text of a table cell, such as "1.234,5", so that `float` can parse it.
+
+    Return "nan" for a missing value, and None if the cell is not a number.
 
     >>> normalize_number("1.234,5", "comma"), normalize_number("1.234,5", "point"), normalize_number(" ? ", "point")
     ('1234.5', None, 'nan')
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
         cell = "".join(
-            character if character.isdigit() and not character.isdecimal() else _normalize_character(character)
+            character if character.isdigit() and not character.isdecimal() else _normalize_unicode_character(character)
             for character in cell
         )
     cell = cell.strip().lower()
@@ -73,7 +75,7 @@ def normalize_number(cell: str, mark: DecimalMark) -> str | None:
     return cell.replace(group, "").replace(" ", "").replace("'", "").replace("’", "").replace(point, ".")
 
 
-def _normalize_character(character: str) -> str:
+def _normalize_unicode_character(character: str) -> str:
     return "-" if character == "\u2212" else unicodedata.normalize("NFKC", character)
 
 
@@ -97,11 +99,11 @@ class NumberParser:
     def parse(self, column: int) -> NumericColumn:
         """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
         cells = self._cells.get_column(column)
-        readings = _parse_with_best_decimal_marks(cells)
+        readings = _parse_with_decimal_point_or_comma(cells)
         if len(readings) == 1:
             return readings[0]
         point, comma = readings
-        row = int(np.flatnonzero(_find_differences(point.values, comma.values))[0])
+        row = int(np.flatnonzero(_mark_unequal_numbers(point.values, comma.values))[0])
         mark = self._decimal or self._infer_file_decimal_mark(has_comma=any("," in cell for cell in cells))
         if mark is None:
             meanings = f"{point.values[row]:.15g} or {comma.values[row]:.15g}"
@@ -124,28 +126,31 @@ class NumberParser:
         return next(iter(self._marks)) if len(self._marks) == 1 else None
 
 
-def _parse_with_best_decimal_marks(cells: Sequence[str]) -> list[NumericColumn]:
-    """Parse a column with the decimal mark that makes most cells numbers. If both marks fit equally, return both."""
+def _parse_with_decimal_point_or_comma(cells: Sequence[str]) -> list[NumericColumn]:
+    """Parse a table column as numbers, with the decimal point or decimal comma, whichever fits more cells.
+
+    Return a list with the one result, or with both results if the decimal mark is ambiguous.
+    """
     joined = "".join(cells)
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
         with suppress(ValueError):
-            return [_parse_plain_numbers(cells, "comma" if "," in joined else "point", joined)]
+            return [_parse_numbers_without_separators(cells, "comma" if "," in joined else "point", joined)]
     point = _parse_numbers(cells, "point")
     if "," not in joined and "." not in joined:
         return [point]
     comma = _parse_numbers(cells, "comma")
     as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
-    if as_point == as_comma <= len(cells) / 2 and _find_differences(point.values, comma.values).any():
+    if as_point == as_comma <= len(cells) / 2 and _mark_unequal_numbers(point.values, comma.values).any():
         return [point, comma]
     return [comma if as_comma < as_point else point]
 
 
-def _find_differences(one: Vector, other: Vector) -> Mask:
+def _mark_unequal_numbers(one: Vector, other: Vector) -> Mask:
     different: Mask = (one != other) & ~np.isnan(one) & ~np.isnan(other)
     return different
 
 
-def _parse_plain_numbers(cells: Sequence[str], mark: DecimalMark, joined: str) -> NumericColumn:
+def _parse_numbers_without_separators(cells: Sequence[str], mark: DecimalMark, joined: str) -> NumericColumn:
     """Quickly parse a column of numbers without thousands separators. Raise ValueError for any other column."""
     character = _MARKS[mark][0]
     plain = ["nan" if cell in ("", "?", "NA") else cell.replace(character, ".") for cell in cells]
@@ -164,7 +169,7 @@ def _parse_numbers(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
 
 def _detect_decimal_mark(cells: Sequence[str]) -> DecimalMark | None:
     """Return the decimal mark (point or comma) that a column of numbers clearly uses, or None if it is ambiguous."""
-    readings = _parse_with_best_decimal_marks([cell for cell in cells if "." in cell or "," in cell])
+    readings = _parse_with_decimal_point_or_comma([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
     is_clear = len(readings) == 1 and len(only.values) and not only.is_text.any()
     return only.decimal_mark if is_clear and not _parse_numbers(cells[:1000], only.decimal_mark).is_text.any() else None

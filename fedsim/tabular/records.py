@@ -26,7 +26,7 @@ _MAX_CELL = 1 << 30
 
 
 def is_blank(cells: list[str]) -> bool:
-    """Return whether all cells are empty or hold only spaces."""
+    """Return whether all cells of a table row are empty or hold only spaces."""
     return not any(map(str.strip, cells))
 
 
@@ -46,11 +46,11 @@ def iterate_text_records(text: str, delimiter: str, path: Path) -> Iterator[Reco
             yield number, line.split() if delimiter == " " else line.split(delimiter)
         else:
             # A quote in a comment must not swallow the lines below it.
-            source = [line] if line.startswith("# ") else _yield_continuation_lines(line, lines, path, number)
+            source = [line] if line.startswith("# ") else _iterate_lines_of_csv_row(line, lines, path, number)
             yield number, next(csv.reader(source, delimiter=delimiter, skipinitialspace=True))
 
 
-def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
+def _iterate_lines_of_csv_row(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
     """Yield the lines of one CSV row. A row continues on the next line if a quoted cell contains a line break."""
     yield first
     for _, line in lines:

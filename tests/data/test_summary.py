@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedsim.data.digits import Digits
-from fedsim.data.partition_plot import _spread_labels, plot_partition
+from fedsim.data.partition_plot import _space_out_legend_labels, plot_partition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.summary import DataSummary, summarize_labels
 from fedsim.data.synthetic import Synthetic
@@ -68,7 +68,7 @@ def test_any_name_may_be_the_title(title: str) -> None:
 
 
 def test_names_in_the_legend_keep_their_distance_and_stay_inside() -> None:
-    heights = _spread_labels(np.array([0.1, 0.11, 0.5, 0.97, 0.98]), 0.05)
+    heights = _space_out_legend_labels(np.array([0.1, 0.11, 0.5, 0.97, 0.98]), 0.05)
     assert np.diff(heights).min() >= 0.05 - 1e-12
     assert heights[-1] <= 0.985
     assert heights[2] == 0.5

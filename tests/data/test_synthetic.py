@@ -14,7 +14,7 @@ from fedsim.data.synthetic import (
     Lognormal,
     Synthetic,
     _compute_normal_quantiles,
-    _draw_client_models,
+    _draw_client_means_and_classifiers,
     _draw_client_sizes,
     _generate_test_set,
     generate_all_examples,
@@ -47,13 +47,13 @@ def test_features_have_the_covariance_of_the_paper() -> None:
 
 
 def test_feature_means_vary_by_beta_between_clients_and_by_one_inside() -> None:
-    means, _ = _draw_client_models(Synthetic(clients=2000, beta=3.0), 1, np.arange(2000))
+    means, _ = _draw_client_means_and_classifiers(Synthetic(clients=2000, beta=3.0), 1, np.arange(2000))
     assert means.mean(axis=1).var() == pytest.approx(9 + 1 / 60, rel=0.1)  # B_k ~ N(0, 3^2)
     assert means.var(axis=1, ddof=1).mean() == pytest.approx(1, rel=0.05)  # v_kj ~ N(B_k, 1)
 
 
 def test_models_vary_by_alpha_between_clients_and_by_one_inside() -> None:
-    _, models = _draw_client_models(Synthetic(clients=2000, alpha=2.0, dimension=10), 1, np.arange(2000))
+    _, models = _draw_client_means_and_classifiers(Synthetic(clients=2000, alpha=2.0, dimension=10), 1, np.arange(2000))
     w = models.reshape(2000, -1) * 2.0**-12
     assert w.mean(axis=1).var() == pytest.approx(4 + 1 / 110, rel=0.1)
     assert w.var(axis=1, ddof=1).mean() == pytest.approx(1, rel=0.05)
@@ -62,7 +62,7 @@ def test_models_vary_by_alpha_between_clients_and_by_one_inside() -> None:
 def test_labels_are_the_largest_logit_of_the_clients_own_model() -> None:
     config = Synthetic(clients=5, examples=50, dimension=7, classes=4, test_examples=1)
     rows = on_demand(config).rows(*grid([0, 1, 2, 3, 4], 50))
-    _, models = _draw_client_models(config, 1, np.arange(5))
+    _, models = _draw_client_means_and_classifiers(config, 1, np.arange(5))
     w, b = models[:, :-1] * 2.0**-12, models[:, -1] * 2.0**-12
     for client in range(5):
         logits = rows.x[client].astype(np.float64) @ w[client] + b[client]
@@ -72,7 +72,7 @@ def test_labels_are_the_largest_logit_of_the_clients_own_model() -> None:
 def test_logits_do_not_depend_on_the_order_of_summation() -> None:
     config = Synthetic(clients=3, examples=200, test_examples=1)
     x = on_demand(config).rows(*grid([0, 1, 2], 200)).x.astype(np.float64)
-    _, models = _draw_client_models(config, 1, np.arange(3))
+    _, models = _draw_client_means_and_classifiers(config, 1, np.arange(3))
     forwards = np.stack([x[..., j, None] * models[:, None, j] for j in range(60)]).cumsum(axis=0)[-1]
     backwards = np.stack([x[..., j, None] * models[:, None, j] for j in reversed(range(60))]).cumsum(axis=0)[-1]
     np.testing.assert_array_equal(forwards, backwards)
@@ -88,7 +88,7 @@ def test_alpha_changes_no_label_because_softmax_ignores_a_common_shift() -> None
 
 def test_iid_clients_share_one_model_and_one_mean() -> None:
     config = Synthetic(clients=4, iid=True)
-    means, models = _draw_client_models(config, 1, np.arange(4))
+    means, models = _draw_client_means_and_classifiers(config, 1, np.arange(4))
     assert not means.any()
     assert models.shape == (1, 61, 10)
 
@@ -181,7 +181,7 @@ def test_the_test_set_shares_no_example_with_the_training_set() -> None:
 def test_the_test_set_follows_the_client_distributions() -> None:
     config = Synthetic(clients=2, examples=10, beta=10.0, test_examples=4000)
     x = _generate_test_set(config, 1).x
-    means, _ = _draw_client_models(config, 1, np.arange(2))
+    means, _ = _draw_client_means_and_classifiers(config, 1, np.arange(2))
     np.testing.assert_allclose(x[0::2].mean(axis=0), means[0], atol=0.15)
     np.testing.assert_allclose(x[1::2].mean(axis=0), means[1], atol=0.15)
 
@@ -195,7 +195,8 @@ def test_every_option_changes_the_distribution(change: dict[str, object]) -> Non
     plain = Synthetic(clients=3, examples=10)
     other = dataclasses.replace(plain, **change)  # type: ignore[arg-type]
     distributions = [
-        [*_draw_client_models(config, 1, np.arange(3)), _draw_client_sizes(config, 1)] for config in (plain, other)
+        [*_draw_client_means_and_classifiers(config, 1, np.arange(3)), _draw_client_sizes(config, 1)]
+        for config in (plain, other)
     ]
     assert any(a.shape != b.shape or (a != b).any() for a, b in zip(*distributions, strict=True))
 

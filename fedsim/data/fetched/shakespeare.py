@@ -42,7 +42,10 @@ class Shakespeare(DownloadedDataset):
     split."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair if the shortest role is too short for one training window."""
+        """Yield a (scenario key, error message) pair if `min_characters` is too small for the sequence length.
+
+        Each speaking role is a client, and needs enough text for at least one training example.
+        """
         train = self.min_characters - int(self.min_characters * self.test_fraction)
         if train <= self.window:
             yield (

@@ -93,7 +93,7 @@ class CifarDataset(DatasetConfig, ABC):
     def _read_batch_file(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Return the images and labels of a binary or pickled CIFAR file. Raise ScenarioError for invalid labels."""
         x, y = (
-            _read_records(path, self.num_classes)
+            _read_binary_cifar_file(path, self.num_classes)
             if path.suffix
             else read_cifar_batch(path, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][1])
         )
@@ -143,7 +143,7 @@ def _use_subfolder_if_present(directory: Path, inner: str) -> Path:
     return directory / inner if (directory / inner).is_dir() else directory
 
 
-def _read_records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
+def _read_binary_cifar_file(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
     """Read the images and labels of a binary CIFAR file. A record is one or two label bytes, then the pixels.
 
     Raises

@@ -45,7 +45,10 @@ class ImageReader:
     uses_global_generators: ClassVar[bool] = False
 
     def batch_context(self) -> AbstractContextManager[None]:
-        """Return a context manager that does nothing, because each read has its own random generator."""
+        """Return a context manager for reading one batch of images, which does nothing.
+
+        The global random generators need not be saved, because each image is augmented with its own generator.
+        """
         return nullcontext()
 
     def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:

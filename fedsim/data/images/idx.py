@@ -39,7 +39,7 @@ class IdxDataset(DatasetConfig, ABC):
 
     @property
     def file_prefixes(self) -> tuple[str, str]:
-        """The prefixes of the names of the training files and the test files."""
+        """The file name prefixes of the training set and the test set, such as `train` and `t10k` for MNIST."""
         return "train", "t10k"
 
     @abstractmethod

@@ -66,7 +66,10 @@ def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.
 
 
 def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
-    """Divide `count` consecutive items among the clients in proportion to `shares`. Return each item's client."""
+    """Divide `count` examples among the clients in consecutive blocks, with sizes proportional to `shares`.
+
+    Return the client index of each example.
+    """
     midpoints = (np.arange(count) + 0.5) / count  # Midpoints never fall on a boundary between equal shares.
     # The shares may sum to slightly less than 1, which would leave the last item without an owner.
     return np.minimum(np.searchsorted(np.cumsum(shares), midpoints, side="right"), len(shares) - 1).astype(np.int64)

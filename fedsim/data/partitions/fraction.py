@@ -36,7 +36,7 @@ class Fraction(PoolPartition):
         return owners
 
     def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients train on, after any changes that the inner partition `of` makes."""
+        """Return the labels that the clients train on, after any label swaps by the nested partition (option `of`)."""
         used = self._draw_used_examples(len(labels), seed)
         original = labels[used]
         changed = self.of.apply_label_changes(original, owners[used], clients, seed)
@@ -48,12 +48,12 @@ class Fraction(PoolPartition):
 
     @property
     def needs_class_labels(self) -> bool:
-        """Whether the inner partition `of` needs class labels."""
+        """Whether the partition that divides the selected examples (the option `of`) needs class labels."""
         return self.of.needs_class_labels
 
     @property
     def required_examples_per_client(self) -> int:
-        """The minimum number of examples per client."""
+        """The minimum number of training examples that this partition must give each client."""
         return self.of.required_examples_per_client
 
     def _draw_used_examples(self, count: int, seed: int) -> Ints:

@@ -18,7 +18,9 @@ from fedsim.data.partitions.config import PoolPartition
 
 @dataclass(frozen=True, kw_only=True)
 class LabelSwap(PoolPartition):
-    """Simulates concept shift by swapping two labels at a fraction of the clients. `of` divides the examples.
+    """Simulates concept shift by swapping two labels at a fraction of the clients.
+
+    The examples are first divided among the clients by another partition, which the option `of` names.
 
     This is the heterogeneity in Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning",
     ECAI 2024: the same images have different labels at different clients. The labels are also swapped in these clients'

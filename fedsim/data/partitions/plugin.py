@@ -27,7 +27,7 @@ PARTITION_ARGUMENTS = ("labels", "clients", "seed")
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Build the config class of `data: {partition: {kind: ...}}` for a user's partition."""
+    """Build the dataclass that holds the options of a user's own data partitioner (`data.partition`)."""
     target = plugin_ref.target
     if flower_partitioner.is_partitioner(target):
         return flower_partitioner.build_config_class(extension_point, plugin_ref)

@@ -195,7 +195,7 @@ def check_image_layout(array: Array | ArrayHeader, name: str) -> Iterator[str]:
 def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     x = arrays[name]
     if x.dtype.hasobject:
-        yield _describe_python_objects(name, "float")
+        yield _format_object_dtype_error(name, "float")
     elif x.dtype.kind not in "fiub" or x.ndim == 0 or 0 in x.shape:
         yield f"{name} must be a numeric array of shape (n, ...), got {_describe_array(x)}"
 
@@ -203,7 +203,7 @@ def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Ite
 def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     y, x = arrays[name], arrays.get(name.replace("y", "x", 1))
     if y.dtype.hasobject:
-        yield _describe_python_objects(name, "int")
+        yield _format_object_dtype_error(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
         advice = (
             f"; convert them to integers with numpy.unique({name}, return_inverse=True)[1]"
@@ -218,13 +218,13 @@ def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Itera
 def _check_client_ids(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
     values, length = arrays[name], (arrays["y"].shape or (0,))[0]
     if values.dtype.hasobject:
-        yield f"{source}: {_describe_python_objects(name, 'str')}"
+        yield f"{source}: {_format_object_dtype_error(name, 'str')}"
     elif values.dtype.kind not in "fiubUS" or values.shape != (length,):
         wanted = f"should be integers or text of shape ({length},)"
         yield f"{name} in {source} {wanted}, got {_describe_array(values)}"
 
 
-def _describe_python_objects(name: str, kind: str) -> str:
+def _format_object_dtype_error(name: str, kind: str) -> str:
     return f"{name} holds Python objects; save it with .astype({kind})"
 
 
@@ -254,7 +254,9 @@ PRECISION_LOSS_MESSAGE = "numbers that differ only beyond the 7 digits that floa
 
 
 def find_imprecise_columns(x: Array) -> Any:
-    """Return a boolean per column that says whether float32 would round nearly all its values to the same number.
+    """Return a mask of the feature columns that float32 cannot represent precisely enough, such as timestamps.
+
+    In such a column, nearly all values would round to the same number.
 
     Values that differ only by float64 rounding error count as equal.
 

@@ -75,16 +75,16 @@ def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "clien
     ------
     InvalidPluginError : `data` holds no usable examples. The message lists the accepted forms.
     """
-    if columns != ColumnNames() and not _is_tabular(data):
+    if columns != ColumnNames() and not _has_named_columns(data):
         name = next(key for key in ("label", "features", "client") if getattr(columns, key) is not None)
         raise InvalidPluginError(
             f"`{name}` applies only to a DataFrame or Hugging Face dataset, but these data have no columns; remove "
             "the key"
         )
     with tracking_total_loaded_size():
-        examples = _convert_to_arrays(data, columns)
-    _reject_unknown_names(examples.arrays, client_column)
-    if client_column in examples.arrays and _is_text(
+        examples = _convert_dataset_to_arrays(data, columns)
+    _reject_unknown_array_names(examples.arrays, client_column)
+    if client_column in examples.arrays and _is_array_of_strings(
         examples.arrays[client_column]
     ):  # pandas holds text as Python objects.
         examples = replace(
@@ -93,23 +93,23 @@ def convert_dataset(data: Any, columns: ColumnNames, client_column: str = "clien
     return _encode_text_labels(examples)
 
 
-def _is_tabular(data: Any) -> bool:
+def _has_named_columns(data: Any) -> bool:
     if isinstance(data, list | tuple):
-        return any(map(_is_tabular, data))
+        return any(map(_has_named_columns, data))
     if isinstance(data, Mapping) and "x" not in data:
-        return any(map(_is_tabular, data.values()))
+        return any(map(_has_named_columns, data.values()))
     return is_dataframe(data) or is_huggingface_dataset(data)
 
 
-def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
+def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
     if isinstance(data, list):
-        return _convert_client_list(data, columns)
+        return _concatenate_client_datasets(data, columns)
     if isinstance(data, tuple):
-        if len(data) == 2 and all(map(_is_example_set, data)):
-            return _add_test_set(*data, columns)
+        if len(data) == 2 and all(map(_is_whole_dataset, data)):
+            return _combine_train_and_test_sets(*data, columns)
         if len(data) in (2, 4) and columns.label is None and all(map(is_dataframe, data[::2])):
             tables = [_add_target_column(x, y) for x, y in zip(data[::2], data[1::2], strict=True)]
-            return _convert_to_arrays(
+            return _convert_dataset_to_arrays(
                 tables[0] if len(data) == 2 else tuple(tables), replace(columns, label=TARGET_COLUMN)
             )
         if len(data) in (2, 4) and all(map(_is_array_or_list, data)):
@@ -121,7 +121,11 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
     if isinstance(data, Mapping):
         if "train" in data and "x" not in data:
             train, test = data["train"], data.get("test")
-            return _convert_to_arrays(train, columns) if test is None else _add_test_set(train, test, columns)
+            return (
+                _convert_dataset_to_arrays(train, columns)
+                if test is None
+                else _combine_train_and_test_sets(train, test, columns)
+            )
         tests = data.get("test")
         is_mask = tests is None or is_array(tests) or (isinstance(tests, list) and set(map(type, tests)) <= {bool})
         arrays = {
@@ -131,7 +135,7 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
             DatasetArrays(arrays)
             if is_mask
             else _append_client_test_sets(
-                DatasetArrays(arrays, has_client_ids=True), _convert_test_sets(tests, columns)
+                DatasetArrays(arrays, has_client_ids=True), _convert_client_test_sets(tests, columns)
             )
         )
     if is_dataframe(data):
@@ -139,15 +143,16 @@ def _convert_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays:
     if is_huggingface_dataset(data):
         return _convert_hub_dataset(data, columns)
     if is_map_style_dataset(data):
-        return _convert_map_dataset(data)
+        return _convert_map_style_dataset(data)
     raise InvalidPluginError(f"must return {ACCEPTED_FORMS}; got {type(data).__name__}")
 
 
-def _is_example_set(part: Any) -> bool:
-    """Return whether an element of a tuple is a whole dataset, as opposed to an array of features or targets."""
+def _is_whole_dataset(part: Any) -> bool:
+    """Return whether an element of a user's tuple is a whole dataset, as in (train, test), and not as in (x, y)."""
     if isinstance(part, list):
         return bool(part) and all(
-            any(map(_is_array_or_list, entry)) if isinstance(entry, tuple) else _is_example_set(entry) for entry in part
+            any(map(_is_array_or_list, entry)) if isinstance(entry, tuple) else _is_whole_dataset(entry)
+            for entry in part
         )
     return isinstance(part, tuple | Mapping) or is_dataset(part)
 
@@ -158,26 +163,31 @@ def _is_array_or_list(value: Any) -> bool:
 
 def _convert_to_array(name: str, value: Any) -> Array:
     if isinstance(value, np.ma.MaskedArray) and np.ma.getmaskarray(value).any():
-        raise InvalidPluginError(f"{name} has masked values; fill them, or leave such rows out")
+        raise InvalidPluginError(f"the NumPy array {name} has masked values; fill them, or leave such rows out")
     try:
         return as_array(value)
     except (ValueError, TypeError) as error:
         raise InvalidPluginError(f"{name} is not an array: {' '.join(str(error).split())}") from error
 
 
-def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
-    """Reject unknown array names, which would otherwise be ignored."""
+def _reject_unknown_array_names(names: Iterable[str], *more: str) -> None:
+    """Raise an error if a custom dataset returns an array under an unknown name, such as a misspelled `x_test`.
+
+    Such an array would otherwise be ignored silently.
+    """
     for name in names:
         if name not in (*ARRAY_NAMES, *more) and not is_stored_input():
             hint = did_you_mean(name, ARRAY_NAMES) or f"; arrays are called {', '.join(ARRAY_NAMES)}"
-            raise InvalidPluginError(f"{name} is not a known array{hint}")
+            raise InvalidPluginError(f"the dataset's entry {name} is not a known array{hint}")
 
 
-def _add_test_set(first: Any, second: Any, columns: ColumnNames) -> DatasetArrays:
-    """Combine a training set and a test set. The test set needs no client IDs."""
+def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) -> DatasetArrays:
+    """Convert a user's training set and test set into one `DatasetArrays`. The test set needs no client IDs."""
     test_columns = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
-    train = _convert_to_arrays(first, columns)
-    test = _convert_to_arrays(second, columns if columns.client in test_columns else replace(columns, client=None))
+    train = _convert_dataset_to_arrays(first, columns)
+    test = _convert_dataset_to_arrays(
+        second, columns if columns.client in test_columns else replace(columns, client=None)
+    )
     test = _reorder_columns("the test set", test, train)
     test_arrays = (
         {"x_test": test.arrays["x"], "y_test": test.arrays["y"]} if {"x", "y"} <= {*test.arrays} else test.arrays
@@ -201,17 +211,17 @@ def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> Da
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, indices]}, feature_names=first.feature_names)
 
 
-def _convert_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
+def _convert_client_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
     if not isinstance(data, list | tuple):
         raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(data).__name__}")
     return tuple(
-        _extract_features_and_targets(f"test[{index}]", _convert_to_arrays(part, columns))
+        _extract_features_and_targets(f"test[{index}]", _convert_dataset_to_arrays(part, columns))
         for index, part in enumerate(data)
     )
 
 
 def _extract_features_and_targets(name: str, part: DatasetArrays) -> Part:
-    _reject_unknown_names(part.arrays)
+    _reject_unknown_array_names(part.arrays)
     lacking = [key for key in ("x", "y") if key not in part.arrays]
     if lacking:
         raise InvalidPluginError(
@@ -225,7 +235,7 @@ def _extract_features_and_targets(name: str, part: DatasetArrays) -> Part:
     return x, y
 
 
-def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> DatasetArrays:
+def _concatenate_client_datasets(data: Sequence[Any], columns: ColumnNames) -> DatasetArrays:
     """Concatenate a list with one dataset per client into arrays, and add each example's client index."""
     if not data:
         raise InvalidPluginError("the list of clients' data is empty; return one dataset per client")
@@ -236,13 +246,13 @@ def _convert_client_list(data: Sequence[Any], columns: ColumnNames) -> DatasetAr
                 f"{type(entry).__name__}"
             )
             raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
-    datasets = [_convert_to_arrays(entry, replace(columns, client=None)) for entry in data]
+    datasets = [_convert_dataset_to_arrays(entry, replace(columns, client=None)) for entry in data]
     datasets = [_reorder_columns(f"client {client}", entry, datasets[0]) for client, entry in enumerate(datasets)]
     parts = [_extract_features_and_targets(f"client {client}", entry) for client, entry in enumerate(datasets)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
             raise InvalidPluginError(f"client {client} has no examples; leave it out of the list")
-        _require_same_shapes(f"client {client}", (x, y), parts[0])
+        _require_same_example_shapes(f"client {client}", (x, y), parts[0])
     empty = parts[0][0][:0], parts[0][1][:0]  # no examples, of the right shape and type
     tests = None
     if any("x_test" in entry.arrays for entry in datasets):
@@ -273,10 +283,12 @@ def _append_client_test_sets(examples: DatasetArrays, tests: Sequence[Part]) -> 
         raise InvalidPluginError("`test` has one test set per client, but there is no `client` array with client IDs")
     owners = np.unique(arrays[CLIENT_ID_ARRAY])
     if len(owners) != len(tests):
-        raise InvalidPluginError(f"`test` holds {len(tests)} test sets, but there are {len(owners)} clients")
+        raise InvalidPluginError(
+            f"`test` holds {len(tests)} test sets, but there are {len(owners)} clients; give one per client"
+        )
     for index, part in enumerate(tests):
         if counts[index]:
-            _require_same_shapes(f"test[{index}]", part, (arrays["x"], arrays["y"]), "the others")
+            _require_same_example_shapes(f"test[{index}]", part, (arrays["x"], arrays["y"]), "the others")
     nonempty = [part for part, count in zip(tests, counts, strict=True) if count]
     extended = {
         "x": np.concatenate([arrays["x"], *(x for x, _ in nonempty)]),
@@ -287,7 +299,7 @@ def _append_client_test_sets(examples: DatasetArrays, tests: Sequence[Part]) -> 
     return replace(examples, arrays={**arrays, **extended})
 
 
-def _require_same_shapes(name: str, part: Part, first: Part, others: str = "client 0") -> None:
+def _require_same_example_shapes(name: str, part: Part, first: Part, others: str = "client 0") -> None:
     for array_name, actual, wanted in zip("xy", part, first, strict=True):
         if actual.shape[1:] != wanted.shape[1:]:
             text = f"have shape {actual.shape[1:]}, but those of {others} have {wanted.shape[1:]}"
@@ -408,7 +420,7 @@ def split_features_and_target(item: Any, index: int) -> Part:
     return _convert_to_array(f"x of item {index}", item[0]), _convert_to_array(f"y of item {index}", item[1])
 
 
-def _convert_map_dataset(data: Any) -> DatasetArrays:
+def _convert_map_style_dataset(data: Any) -> DatasetArrays:
     """Return the examples of a map-style Dataset whose items are pairs (x, y)."""
     # A subclass of TensorDataset may transform its items, so only the class itself takes this shortcut.
     tensors = getattr(data, "tensors", None) if type(data).__name__ == "TensorDataset" else None
@@ -416,12 +428,12 @@ def _convert_map_dataset(data: Any) -> DatasetArrays:
         return DatasetArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(data):
         raise InvalidPluginError(f"the Dataset {type(data).__name__} is empty")
-    pairs = get_cached_items(data) or _read_items(data)
+    pairs = get_cached_items(data) or _read_dataset_examples(data)
     drop_cached_items(data)
     return DatasetArrays({"x": pairs.x, "y": np.stack(pairs.y)})
 
 
-def _read_items(dataset: Any) -> CachedItems:
+def _read_dataset_examples(dataset: Any) -> CachedItems:
     pairs = CachedItems(len(dataset))
     for index in range(len(dataset)):
         x, y = split_features_and_target(dataset[index], index)
@@ -437,7 +449,7 @@ def _read_items(dataset: Any) -> CachedItems:
 def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
     """Replace text labels by their numbers in sorted order, over the training and test sets together."""
     parts: dict[str, Array] = {name: examples.arrays[name] for name in ("y", "y_test") if name in examples.arrays}
-    texts = [name for name, part in parts.items() if part.dtype.kind in "UT" or _is_text(part)]
+    texts = [name for name, part in parts.items() if part.dtype.kind in "UT" or _is_array_of_strings(part)]
     if not texts:
         return examples
     if len(texts) < len(parts):
@@ -450,5 +462,5 @@ def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
     return replace(examples, arrays={**examples.arrays, **coded}, class_names=values)
 
 
-def _is_text(part: Array) -> bool:
+def _is_array_of_strings(part: Array) -> bool:
     return part.dtype.hasobject and part.size > 0 and all(isinstance(value, str) for value in part.flat)

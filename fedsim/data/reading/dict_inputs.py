@@ -44,16 +44,19 @@ def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields 
         parts.append((inputs, targets))
         return inputs, targets
 
-    _convert_nested_inputs(data, columns, collect)
+    _map_over_input_dicts(data, columns, collect)
     if not parts:
         return data, None
     packed, fields = pack_and_pad_inputs(parts)
     remaining = iter(packed)
-    return _convert_nested_inputs(data, columns, lambda inputs, targets: next(remaining)), fields
+    return _map_over_input_dicts(data, columns, lambda inputs, targets: next(remaining)), fields
 
 
 def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
-    """Pad and concatenate dicts of input arrays. Return (x, y) for each set of examples, and the layout of a row.
+    """Pad named model inputs, such as `input_ids` and `attention_mask`, and join them into one row per example.
+
+    `parts` holds (dict of inputs, targets) for each split or client. Return the arrays (x, y) for each of them, and
+    the `InputFields` that say which columns of x hold which input.
 
     Sequences are padded on the right: `input_ids` with `pad_id`, targets with -100, and all else with 0.
 
@@ -68,17 +71,17 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
                 f"all parts of the data need the same inputs, but one x holds {', '.join(names)} and another "
                 f"{', '.join(inputs)}"
             )
-    rows = {name: [_read_rows(name, inputs[name]) for inputs, _ in parts] for name in names}
-    if ATTENTION_MASK not in rows and len(set(_find_lengths(rows.get("input_ids", ())))) > 1:
+    rows = {name: [_convert_input_to_arrays(name, inputs[name]) for inputs, _ in parts] for name in names}
+    if ATTENTION_MASK not in rows and len(set(_list_sequence_lengths(rows.get("input_ids", ())))) > 1:
         rows[ATTENTION_MASK] = [[np.ones(len(row), np.int64) for row in part] for part in rows["input_ids"]]
     arrays = {
         name: _pad_sequences(name, per_part, pad_id if name == "input_ids" else 0) for name, per_part in rows.items()
     }
-    targets = _pad_sequences("y", [_read_rows("y", y, text=True) for _, y in parts], IGNORE_INDEX)
+    targets = _pad_sequences("y", [_convert_input_to_arrays("y", y, text=True) for _, y in parts], IGNORE_INDEX)
     for name, per_part in arrays.items():
         for array, y in zip(per_part, targets, strict=True):
             if len(array) != len(y):
-                raise InvalidPluginError(f"{name} has {len(array)} rows, but y has {len(y)}")
+                raise InvalidPluginError(f"{name} has {len(array)} rows, but y has {len(y)}; give one target per row")
     fields = tuple(
         InputField(name, per_part[0].shape[1:], _choose_dtype(per_part)) for name, per_part in arrays.items()
     )
@@ -96,32 +99,42 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
         )
         for k, y in enumerate(targets)
     ]
-    padded = _ends_in_padding(arrays.get(ATTENTION_MASK, ()), targets)
+    padded = _has_removable_trailing_padding(arrays.get(ATTENTION_MASK, ()), targets)
     return list(zip(x, targets, strict=True)), InputFields(fields, padded)
 
 
 def is_dict_of_inputs(value: Any) -> bool:
-    """Return whether a value is a mapping of input arrays, and not a mapping such as {x, y} or {train, test}."""
+    """Return whether a value is a dict of named model inputs, such as {input_ids, attention_mask}.
+
+    A dict that describes a whole dataset, such as {x, y} or {train, test}, does not count.
+    """
     return isinstance(value, Mapping) and bool(value) and not {"x", "train", "dataset"} & {*value}
 
 
-def _convert_nested_inputs(data: Any, columns: ColumnNames, convert: Convert) -> Any:
-    """Return a copy of nested user data with `convert` applied to each pair of an input dict and its targets."""
+def _map_over_input_dicts(data: Any, columns: ColumnNames, convert: Convert) -> Any:
+    """Apply `convert(inputs, targets)` wherever a custom dataset gives its model inputs as a dict of arrays.
+
+    The training set, the test set and each client's data are searched. Return a copy with the same nesting.
+    """
     if isinstance(data, list):
-        return [_convert_nested_inputs(part, columns, convert) for part in data]
+        return [_map_over_input_dicts(part, columns, convert) for part in data]
     if isinstance(data, tuple):
-        if len(data) in (2, 4) and all(map(is_dict_of_inputs, data[::2])) and not _is_tokenized(data[1], columns):
+        if (
+            len(data) in (2, 4)
+            and all(map(is_dict_of_inputs, data[::2]))
+            and not _is_tokenized_dataset(data[1], columns)
+        ):
             return tuple(value for x, y in zip(data[::2], data[1::2], strict=True) for value in convert(x, y))
         return tuple(
-            _convert_nested_inputs(part, columns, convert) if _may_contain_examples(part) else part for part in data
+            _map_over_input_dicts(part, columns, convert) if _may_contain_input_dicts(part) else part for part in data
         )
-    if _is_tokenized(data, columns):
+    if _is_tokenized_dataset(data, columns):
         return _convert_tokenized_dataset(data, columns, convert)
     if not isinstance(data, Mapping):
         return data
     result = {
-        key: _convert_nested_inputs(value, columns, convert)
-        if key in ("train", "test") and _may_contain_examples(value)
+        key: _map_over_input_dicts(value, columns, convert)
+        if key in ("train", "test") and _may_contain_input_dicts(value)
         else value
         for key, value in data.items()
     }
@@ -131,35 +144,35 @@ def _convert_nested_inputs(data: Any, columns: ColumnNames, convert: Convert) ->
     return result
 
 
-def _may_contain_examples(value: Any) -> bool:
-    """Return whether a value is a container that should be searched for examples.
+def _may_contain_input_dicts(value: Any) -> bool:
+    """Return whether a part of a custom dataset's result is a container that may hold dicts of model inputs.
 
     A list of numbers is not searched, because it is an array and may be very long.
     """
     if isinstance(value, list):
-        return bool(value) and _may_contain_examples(value[0])
+        return bool(value) and _may_contain_input_dicts(value[0])
     return isinstance(value, tuple | Mapping) or is_huggingface_dataset(value)
 
 
-def _list_columns(value: Any) -> list[str]:
+def _list_column_names(value: Any) -> list[str]:
     return list(value.column_names if is_huggingface_dataset(value) else value if isinstance(value, Mapping) else ())
 
 
 def _find_label_column(value: Any, columns: ColumnNames) -> str | None:
     names = [columns.label] if columns.label else ["labels", "label", "y"]
-    return next((name for name in names if name in _list_columns(value)), None)
+    return next((name for name in names if name in _list_column_names(value)), None)
 
 
-def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
+def _is_tokenized_dataset(value: Any, columns: ColumnNames) -> bool:
     """Return whether a value is a Hugging Face dataset or a mapping with a tokenizer's output and a label column."""
-    inputs = columns.features or _list_columns(value)
-    return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(
+    inputs = columns.features or _list_column_names(value)
+    return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_column_names(value)} and bool(
         _find_label_column(value, columns)
     )
 
 
 def _convert_tokenized_dataset(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
-    available = _list_columns(table)
+    available = _list_column_names(table)
     names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in available]
     client = columns.client or (None if is_huggingface_dataset(table) else CLIENT_ID_ARRAY)
     wanted = [*names, _find_label_column(table, columns), *([client] if client in available else [])]
@@ -168,8 +181,8 @@ def _convert_tokenized_dataset(table: Any, columns: ColumnNames, convert: Conver
     return {"x": x, "y": y} | ({CLIENT_ID_ARRAY: read[client]} if client in available else {})
 
 
-def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
-    """Convert user data to one array, or to a list of arrays if its rows differ in length.
+def _convert_input_to_arrays(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
+    """Convert one model input, such as `input_ids`, to an array, or to a list of arrays if its rows differ in length.
 
     Strings are accepted only if `text` is true.
     """
@@ -188,21 +201,24 @@ def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Arr
     return rows if array is None else array
 
 
-def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
-    """Return the sequence lengths in the given data: one for each array, and one for each row of a list."""
+def _list_sequence_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
+    """Return the lengths of the sequences in a model input such as `input_ids`, to decide how to pad them.
+
+    A rectangular array contributes one length, and a list of sequences contributes the length of each.
+    """
     return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
 
 
 def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -> list[Array]:
-    """Pad all sequences in several sets of examples with `fill`, to the length of the longest sequence."""
+    """Pad the sequences of one model input with `fill`, to the longest length over all data splits and clients."""
     if not all(len(part) for part in parts):
-        raise InvalidPluginError(f"{name} has no rows")
+        raise InvalidPluginError(f"{name} has no rows in the training set, the test set or one client's data")
     if len({(part[0].ndim, part[0].shape[1:]) for part in parts}) > 1:
         raise InvalidPluginError(
             f"the shape of {name} differs between parts of the data (training set, test set or clients); "
             "only the sequence length may differ"
         )
-    lengths = set(_find_lengths(parts))
+    lengths = set(_list_sequence_lengths(parts))
     if len(lengths) <= 1 and not any(isinstance(part, list) for part in parts):
         return [np.asarray(part) for part in parts]
     padded = []
@@ -210,7 +226,9 @@ def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -
         # An empty list has the dtype float64, which must not decide the dtype of the others.
         kind = np.result_type(*{row.dtype for row in part if row.size}, np.int64 if fill else np.bool_)
         if (fill == IGNORE_INDEX and kind.kind != "i") or any(row.shape[1:] != part[0].shape[1:] for row in part):
-            raise InvalidPluginError(f"the rows of {name} have different shapes and cannot be padded")
+            raise InvalidPluginError(
+                f"the rows of {name} have different shapes and cannot be padded; give all examples the same shape"
+            )
         padded.append(np.full((len(part), max(lengths), *part[0].shape[1:]), fill, kind))
         for index, row in enumerate(part):
             padded[-1][index, : len(row)] = row
@@ -222,8 +240,11 @@ def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]
     return "float32" if "f" in kinds else "bool" if kinds == {"b"} else "int64"
 
 
-def _ends_in_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
-    """Return whether some sequences end in padding that can be trimmed without losing an unmasked target."""
+def _has_removable_trailing_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
+    """Return whether some token sequences end in padding that can be cut off without changing the loss.
+
+    Padding is where the attention mask is 0. It cannot be cut off if a target there is not -100 (ignored).
+    """
     if not masks or masks[0].ndim != 2:
         return False
     for mask, y in zip(masks, targets, strict=True):

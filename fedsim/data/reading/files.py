@@ -16,7 +16,10 @@ MAX_CHECKED_BYTES = 1 << 28
 
 
 class FileDataset(Hashable, Protocol):
-    """A hashable dataset config that can read its files without partitioning them."""
+    """The interface of dataset configs whose files can be read, and so checked for damage, without partitioning.
+
+    The config must be hashable, because the result of the check is cached.
+    """
 
     def read_arrays(self, folder: str) -> Any:
         """Return the content of the dataset's files. Raise ScenarioError if a file is damaged."""

@@ -64,7 +64,7 @@ def normalize_data(data: Partitioned, normalization: Normalization) -> Partition
     if isinstance(normalization, ChannelStatistics):
         mean, std = normalization.to_arrays(channels)
     else:
-        mean, std = _measure_channels(data.x, data.order, data.divisor)
+        mean, std = _compute_channel_mean_and_std(data.x, data.order, data.divisor)
     shape = (channels, *[1] * (len(data.input_shape) - 1))
     shift, scale = (values.astype(np.float32).reshape(shape) for values in (mean, std))
     test = data.test
@@ -76,7 +76,7 @@ def normalize_data(data: Partitioned, normalization: Normalization) -> Partition
     return replace(data, test=test, mean=shift, std=scale)
 
 
-def _measure_channels(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
+def _compute_channel_mean_and_std(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
     """Return the mean and the standard deviation of each channel, over the examples whose indices are in `order`."""
     channels, count = x.shape[1], max(1, len(order) * (x[0].size // x.shape[1]))
 

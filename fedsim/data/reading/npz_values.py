@@ -43,7 +43,7 @@ def looks_like_pixels(path: Path, name: str) -> bool:
 
 
 def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
-    """Read an array from an .npz file in chunks.
+    """Read an array from an .npz file in chunks, so that it can be checked without loading all of it.
 
     For each chunk, yield the flat index of its first value, its values, and a function that converts a flat index to a
     row number.

@@ -154,7 +154,9 @@ class TableParser:
         unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
         label = unlabeled if label_index is None else self._parse_label(self._read_column(label_index))
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
-        features, dropped = (self._read_texts if self.texts else self._select_features)({label_index, client_index})
+        features, dropped = (self._read_text_columns if self.texts else self._select_features)(
+            {label_index, client_index}
+        )
         keep = self._select_complete_rows(features, label, client)
         if not keep.all():
             features = [replace(feature, values=feature.values[keep]) for feature in features]
@@ -165,17 +167,20 @@ class TableParser:
         return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
 
     def _read_column(self, index: int) -> Column:
-        """Return a column of the training file, followed by the column of the same name in the test file."""
+        """Return the values of one table column: the rows of the training file, then those of the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
         return reduce(Column.concatenate, more, main.column(index))
 
-    def _describe_row(self, row: int) -> str:
+    def _describe_row_location(self, row: int) -> str:
         main = self.files[0]
         return main.describe_row(row) if row < main.num_rows else self.files[1].describe_row(row - main.num_rows)
 
-    def _read_texts(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
-        """Return the text columns exactly as they were written, and the reason for each column that is not used."""
+    def _read_text_columns(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
+        """Read the table columns that will be tokenized, with their text unchanged.
+
+        Also return a dict that gives, for each other column, the reason why it is not used.
+        """
         main, *others = self.files
         features = []
         for key, name in self.texts.items():
@@ -214,8 +219,10 @@ class TableParser:
                 dropped |= {} if name.startswith(UNNAMED_COLUMN_PREFIX) else {name: "empty"}
             elif name.startswith(UNNAMED_COLUMN_PREFIX):
                 dropped[name] = "unnamed, like a saved index"
-            elif self.features is None and column.is_text.any() and self._check_mostly_numeric(column) is None:
-                dropped[name] = f"text, as {_format_example_cell(column, int(column.is_text.argmax()))}"
+            elif (
+                self.features is None and column.is_text.any() and self._describe_text_in_numeric_column(column) is None
+            ):
+                dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
             else:
                 features.append(
                     self._parse_feature(column if len(self.files) == 1 else self._read_column(index), "path")
@@ -229,10 +236,10 @@ class TableParser:
             self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
         return features, dropped
 
-    def _check_mostly_numeric(self, column: Column) -> str | None:
+    def _describe_text_in_numeric_column(self, column: Column) -> str | None:
         """Return an error message if a column that contains text was probably meant to be numeric, or else None."""
         cells, rows = column.cells(), np.flatnonzero(column.is_text)
-        first = f"{_format_example_cell(column, int(rows[0]))} in {self._describe_row(int(rows[0]))}"
+        first = f"{_quote_cell_for_message(column, int(rows[0]))} in {self._describe_row_location(int(rows[0]))}"
         with_unit = sum(bool(_WITH_UNIT.fullmatch(cells[row].strip())) for row in rows[:1000])
         if with_unit > min(len(rows), 1000) / 2:
             return f"holds numbers that are written as text, first {first}; write them plainly, as -1501.5"
@@ -246,7 +253,7 @@ class TableParser:
         if not column.is_text.any():
             return self._parse_numeric_feature(column, key)
         texts, codes = _find_distinct_cells(column.cells())
-        problem = self._check_mostly_numeric(column)
+        problem = self._describe_text_in_numeric_column(column)
         if problem is not None:
             if self.features is None or not has_few_values(len(texts), len(codes)):
                 raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
@@ -256,8 +263,8 @@ class TableParser:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
         if is_nearly_unique(len(categories), len(codes)):
-            self._warn_about_row_id(column.name)
-        self._warn_about_similar_spellings(
+            self._warn_about_row_id_feature(column.name)
+        self._warn_about_near_duplicate_categories(
             "features", f"values of the column {column.name!r}", categories, "correct the file"
         )
         return FeatureColumn(column.name, values.astype(np.float32), categories)
@@ -266,20 +273,19 @@ class TableParser:
         with np.errstate(over="ignore"):
             values = column.values.astype(np.float32)
         for row in np.flatnonzero(np.isinf(values)).tolist():
-            message = (
-                f"holds {_format_example_cell(column, row)} in {self._describe_row(row)}, which is not a finite float32"
-            )
+            cell = _quote_cell_for_message(column, row)
+            message = f"holds {cell} in {self._describe_row_location(row)}, which is not a finite float32"
             raise ColumnError(key, f"the column {column.name!r} {message}; correct or empty the cell")
         present = column.values[~np.isnan(values)]
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
         if find_imprecise_columns(present) and not is_stored_input():
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
-        if _is_row_id(column.name, column.values[: self.files[0].num_rows]):
-            self._warn_about_row_id(column.name)
+        if _is_row_id_column(column.name, column.values[: self.files[0].num_rows]):
+            self._warn_about_row_id_feature(column.name)
         return FeatureColumn(column.name, values)
 
-    def _warn_about_row_id(self, name: str) -> None:
+    def _warn_about_row_id_feature(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
     def _parse_label(self, column: Column) -> LabelColumn:
@@ -304,8 +310,8 @@ class TableParser:
         classes, values = _encode_categories(texts, codes)
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
-            cell = _format_example_cell(column, row)
-            problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row(row)}"
+            cell = _quote_cell_for_message(column, row)
+            problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row_location(row)}"
             if not has_few_values(len(classes), len(codes)):
                 raise ColumnError("label", f"{problem}; correct the cell")
             self._warnings.append(("label", f"{problem}, so each value is a class"))
@@ -317,7 +323,7 @@ class TableParser:
             if placeholder in classes:
                 advice = f"`rename_labels: {{{placeholder!r}: ''}}` makes it a missing value"
                 self._warnings.append(("label", f"{placeholder!r} is a class; {advice}"))
-        self._warn_about_similar_spellings("label", "labels", classes, "`data.rename_labels` merges them")
+        self._warn_about_near_duplicate_categories("label", "labels", classes, "`data.rename_labels` merges them")
         return LabelColumn(column.name, values, classes)
 
     def _parse_client_ids(self, column: Column) -> LabelColumn:
@@ -327,11 +333,11 @@ class TableParser:
         present = numbers[~np.isnan(numbers)]
         if column.is_text.any() or not len(present):
             names, values = _encode_categories(texts, codes)
-            self._warn_about_similar_spellings("client", "client ids", names, "correct the file")
+            self._warn_about_near_duplicate_categories("client", "client ids", names, "correct the file")
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = [
-            text if not is_whole else "" if np.isnan(number) else _format_integer_id(text, number)
+            text if not is_whole else "" if np.isnan(number) else _format_integer_client_id(text, number)
             for text, number in zip(texts, numbers, strict=True)
         ]
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
@@ -339,7 +345,7 @@ class TableParser:
         names, values = _encode_categories(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
-    def _warn_about_similar_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
+    def _warn_about_near_duplicate_categories(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
         groups = defaultdict(list)
         for text in texts:
             groups[unicodedata.normalize("NFKC", text).casefold().removesuffix(".")].append(text)
@@ -351,7 +357,10 @@ class TableParser:
     def _select_complete_rows(
         self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
     ) -> Mask:
-        """Return a mask of the rows to keep, given the policy for missing values. Only features are ever imputed."""
+        """Return a mask of the table rows to keep, as `data.missing` says for rows with missing values.
+
+        Missing features can be imputed, but missing labels and client ids cannot.
+        """
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
             ("label", label),
             *([("client", client)] if client else []),
@@ -364,7 +373,7 @@ class TableParser:
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values))
             if len(rows) and self.missing == "error":
-                problem = f"has {len(rows):,} missing values, the first in {self._describe_row(int(rows[0]))}"
+                problem = f"has {len(rows):,} missing values, the first in {self._describe_row_location(int(rows[0]))}"
                 advice = "`data.missing: drop`" + (" or `data.missing: impute`" if key == "missing" else "")
                 raise ColumnError(key, f"the column {column.name!r} {problem}; fill them, or set {advice}")
             keep[rows] = False
@@ -399,7 +408,7 @@ def is_nearly_unique(num_distinct: int, num_rows: int) -> bool:
     return num_rows >= 10 and num_distinct > 0.8 * num_rows
 
 
-def _is_row_id(name: str, values: Vector) -> bool:
+def _is_row_id_column(name: str, values: Vector) -> bool:
     """Return whether a numeric column looks like a row id: consecutive integers, or unique ones named like an id."""
     if len(values) < 10 or not np.array_equal(values, np.floor(values)):
         return False
@@ -408,11 +417,11 @@ def _is_row_id(name: str, values: Vector) -> bool:
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 
-def _format_example_cell(column: Column, row: int) -> str:
+def _quote_cell_for_message(column: Column, row: int) -> str:
     return repr(column.cells()[row].strip()[:40])
 
 
-def _format_integer_id(text: str, number: float) -> str:
+def _format_integer_client_id(text: str, number: float) -> str:
     """Return an integer client id as text. Long ids come from the cell's text, because float64 would round them."""
     if abs(number) >= 2**53:
         with suppress(InvalidOperation):

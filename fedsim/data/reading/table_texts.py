@@ -15,7 +15,9 @@ from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
 
 @dataclass(frozen=True)
 class TextTable(EncodedTable):
-    """A table of texts that is partitioned but not yet tokenized. Its features are only row numbers.
+    """A table of text examples that is partitioned among the clients but not yet tokenized.
+
+    Until it is tokenized, each example has its row number as a placeholder for its features.
 
     Attributes
     ----------
@@ -48,7 +50,7 @@ def attach_texts(
     client_ids: tuple[str, ...] | None,
     limit: int | None,
 ) -> TextTable:
-    """Combine partitioned row numbers with the table's text columns, which are tokenized later."""
+    """Add a table's raw text columns to client data whose features are still row numbers, to tokenize them later."""
     texts = {
         key: [(column.categories or ())[index] for index in column.values.astype(np.int64)]
         for key, column in columns.items()

@@ -58,9 +58,11 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, is_regress
     ------
     ScenarioError : a target is not a finite float32, or all targets are -100.
     """
-    parts = {"y": _squeeze_column(y)} | ({} if y_test is None else {"y_test": _squeeze_column(y_test)})
+    parts = {"y": _flatten_single_column_targets(y)} | (
+        {} if y_test is None else {"y_test": _flatten_single_column_targets(y_test)}
+    )
     for name, part in parts.items():
-        _require_finite(source, name, part)
+        _require_finite_targets(source, name, part)
     first, *others = parts.values()
     test = others[0] if others else None
     if not is_regression and all(map(_are_whole_numbers, parts.values())):
@@ -160,11 +162,14 @@ def require_binary_targets(data: Partitioned) -> None:
     for part in (data.y, *(() if data.test is None else (data.test.y,))):
         outside = part[(part < 0) | (part > 1)]
         if len(outside):
-            raise ScenarioError(f"task.loss: needs binary targets from 0 to 1, but a target is {outside[0]:g}")
+            raise ScenarioError(
+                f"task.loss: needs binary targets from 0 to 1, but a target is {outside[0]:g}; rescale the targets, "
+                "or choose another loss"
+            )
 
 
-def _squeeze_column(y: Array) -> Array:
-    """Return targets of shape (n, 1) as (n,)."""
+def _flatten_single_column_targets(y: Array) -> Array:
+    """Reshape training targets of shape (n, 1) to (n,). Targets of any other shape are unchanged."""
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
 
@@ -172,7 +177,7 @@ def _are_whole_numbers(y: Array) -> bool:
     return y.dtype.kind != "f" or bool(((np.floor(y) == y) & (np.abs(y) <= MAX_EXACT_FLOAT64_INTEGER)).all())
 
 
-def _require_finite(source: str, name: str, y: Array) -> None:
+def _require_finite_targets(source: str, name: str, y: Array) -> None:
     if y.dtype.kind != "f":
         return
     with np.errstate(over="ignore"):  # A number that is too large for float32 becomes infinite.

@@ -70,9 +70,15 @@ class WindowSplitter:
         return OverlappingWindows(**vars(data), overlap=overlap) if overlap else data
 
     def _split_client_tokens(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
-        """Return one client's training and test windows. Each has one extra token, which is the last target."""
+        """Cut one client's token sequence into training and test examples for next-token prediction.
+
+        Each example has `window` + 1 tokens, because the targets are the inputs shifted by one.
+        """
         train = len(part) - int(len(part) * self.test_fraction)
-        train_windows, test_windows = self._cut_windows(part[:train]), self._cut_windows(part[train:])
+        train_windows, test_windows = (
+            self._cut_into_token_windows(part[:train]),
+            self._cut_into_token_windows(part[train:]),
+        )
         if not len(train_windows):
             raise ScenarioError(
                 f"data.window: client {number} has only {train} training tokens ({len(part)} in total) in {source}, "
@@ -80,7 +86,7 @@ class WindowSplitter:
             )
         return train_windows, test_windows
 
-    def _cut_windows(self, tokens: Ints) -> Ints:
+    def _cut_into_token_windows(self, tokens: Ints) -> Ints:
         if len(tokens) <= self.window:
             return np.zeros((0, self.window + 1), np.int64)
         return np.lib.stride_tricks.sliding_window_view(tokens, self.window + 1)[:: self.stride]

@@ -33,7 +33,7 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
     """
     names = {member_path: name for name, member_path in members.items()}
     try:
-        for member_path, stream in _open_members(archive, names):
+        for member_path, stream in _open_files_in_archive(archive, names):
             with open(into / names[member_path], "wb") as file:
                 shutil.copyfileobj(stream, file)
     except (*FILE_READ_ERRORS, tarfile.TarError) as error:
@@ -42,7 +42,7 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
         raise ScenarioError(f"{archive.name} lacks {', '.join(lacking)}; `fedsim data list` names the right files")
 
 
-def _open_members(archive: Path, member_paths: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
+def _open_files_in_archive(archive: Path, member_paths: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the path and an open stream of each wanted file in an archive."""
     if is_zipfile(archive):
         with ZipFile(archive) as zipped:

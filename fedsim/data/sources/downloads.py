@@ -40,7 +40,7 @@ class Download:
         return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
 
     def has_valid_checksum(self, file: Path) -> bool:
-        """Return whether a file has the right checksum."""
+        """Return whether a local file has the checksum that is expected for this dataset download."""
         algorithm, _, expected = self.checksum.partition(":")
         return compute_checksum(file, algorithm) == expected
 
