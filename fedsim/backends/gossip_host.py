@@ -54,9 +54,10 @@ class GossipHost:
     def handle_all(
         self, calls: Sequence[tuple[int, RecordDict]], published: Iterable[PublishedModels] = ()
     ) -> tuple[list[RecordDict], float, PublishedModels]:
-        """Handle the messages of one phase of a gossip round, in node order.
+        """Run one phase of a gossip round, such as training or averaging, for the clients of this process.
 
-        Return the replies, the seconds taken, and the models that this process publishes for the other processes.
+        The server's messages are handled in node order. Return the replies, the seconds taken, and the client models
+        that neighbors in other processes need.
         """
         began = perf_counter()
         received = {node: publication for publications in published for node, publication in publications.items()}

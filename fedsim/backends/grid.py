@@ -57,7 +57,10 @@ class CollectedReplies:
 
 
 def cast_to_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
-    """Return the replies unchanged, typed as Flower messages. Use it when the requests were Flower messages."""
+    """Cast the nodes' replies to Flower `Message` objects for the type checker, without changing them.
+
+    Use this when the requests were Flower messages.
+    """
     return cast(Iterable[Message], replies)
 
 
@@ -75,11 +78,11 @@ class FixedGrid(Grid):
 
     @property
     def run(self) -> Run:
-        """The Flower `Run` object that this grid belongs to."""
+        """Flower's description of the current run (a Flower `Run`), as Flower's `Grid` interface requires."""
         return self._run
 
     def set_run(self, run: Run) -> None:
-        """Set the Flower `Run` object that this grid belongs to."""
+        """Store Flower's description of the current run (a Flower `Run`), as Flower's `Grid` interface requires."""
         self._run = run
 
     def create_message(

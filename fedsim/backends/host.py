@@ -114,7 +114,7 @@ class Host:
             index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
-                self.create_memories(index) | self._create_last_trained_store(index),
+                self.create_memories(index) | self._create_last_local_model_storage(index),
                 plan.faults,
                 plan.work.timeout_s,
                 hooks=plan.client_hooks,
@@ -145,13 +145,16 @@ class Host:
         # States are always float32: rounding a model in every round would change what the client learns.
         return self.trainer.with_memory(Memory(self.trainer.personal_state_size, path=path, device=self.device))
 
-    def _create_last_trained_store(self, node: int) -> dict[str, Memory]:
+    def _create_last_local_model_storage(self, node: int) -> dict[str, Memory]:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
         size = self.trainer.layout.total_size
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def create_memories(self, node: int) -> dict[str, Memory]:
-        """Create empty stores, by name, for the vectors that a node's clients keep between rounds."""
+        """Create empty storage for the vectors that a node's clients keep between rounds, such as their last updates.
+
+        Return one `Memory` for each vector name.
+        """
         plan, size = self.plan, self.trainer.layout.size
         if plan.memory_dtype is None:
             return {}
@@ -242,12 +245,10 @@ class Host:
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[PublishedModels] = ()
     ) -> tuple[list[Any], float, PublishedModels]:
-        """Run this process's training requests for one round, and return the replies and the seconds taken.
+        """Train this process's clients for one round. Return (replies, seconds taken, models to share for gossip).
 
-        `calls` holds (node, request) pairs, which run in node order.
-
-        A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`. The third value is
-        always empty: only the host for gossip publishes models to other hosts.
+        `calls` holds (node, request) pairs, which run in node order. A `Task` is answered with a `Reply`, and a Flower
+        `RecordDict` with another `RecordDict`. The models to share are always empty here; only `GossipHost` has any.
         """
         began = perf_counter()
         calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.

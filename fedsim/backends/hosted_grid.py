@@ -52,7 +52,10 @@ class HostJob:
     reference: Any = None
 
     def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """Return the training tasks in this job as pairs: an item of `calls`, and the ids of the clients it trains."""
+        """Return each training task in a worker's job, paired with the ids of the clients that the task trains.
+
+        A task is given as its item of `calls`. Messages of Flower's built-in strategies are skipped.
+        """
         return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
@@ -194,14 +197,15 @@ class HostedGrid(NodeGrid):
 
     @abstractmethod
     def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
-        """Group a round's requests into one job for each worker process.
+        """Group a round's training requests into one job for each worker process.
 
-        `shares` maps each worker to the round number and its requests, as {key: (node, task or message)}.
+        `shares` maps each worker's number to the round number and the worker's requests. The requests map a unique
+        request id to the destination node (group of clients) and its training task or Flower message.
         """
 
     @abstractmethod
     def send_job(self, job: HostJob) -> Any:
-        """Send a job to its worker process, and return a reference with which to wait for the result."""
+        """Send one round's training work to its worker process, and return a reference for waiting on the result."""
 
     def send_jobs(self, jobs: Sequence[HostJob]) -> None:
         """Send all jobs of a round to their worker processes, without waiting for the results."""
@@ -216,7 +220,7 @@ class HostedGrid(NodeGrid):
         """
 
     def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
-        """Return a worker's result as its replies, its training time in seconds, and its models for gossip.
+        """Unpack what a worker process returned for a round: (node replies, training seconds, models for gossip).
 
         Raise LostError if the result cannot be read.
         """
@@ -233,7 +237,8 @@ class HostedGrid(NodeGrid):
     def assign_and_dispatch(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Choose a worker process for each of a round's training requests, and send the requests.
 
-        `work` has the form {key: (node, task or message)}.
+        `work` maps a unique request id to the destination node (group of clients) and its training task or Flower
+        message. The replies are returned later under the same ids.
         """
         host_of = self.choose_hosts(work.values())
         self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
@@ -241,7 +246,8 @@ class HostedGrid(NodeGrid):
     def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
         """Send each of a round's training requests to the worker process that was chosen for it.
 
-        `work` has the form {key: (host, node, task or message)}.
+        `work` maps a unique request id to three values: the worker's number, the destination node (group of clients),
+        and the node's training task or Flower message.
         """
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, request) in work.items():
@@ -282,7 +288,7 @@ class HostedGrid(NodeGrid):
         published: list[Any] = []
         for host in sorted(self._jobs):
             job = self._jobs[host]
-            replies, host_seconds, references = self._collect(job)
+            replies, host_seconds, references = self._wait_for_job_result(job)
             published += references
             contents.update(zip(job.keys, replies, strict=True))
             seconds[f"host-{host}"] = host_seconds
@@ -291,11 +297,11 @@ class HostedGrid(NodeGrid):
         self.host_seconds, self.published = seconds, published
         return {key: contents[key] for key in message_ids}
 
-    def _collect(self, job: HostJob) -> Any:
+    def _wait_for_job_result(self, job: HostJob) -> Any:
         while True:
             try:
                 answer = self.hosts.wait(
-                    job.reference, job.host, f"train in round {job.round}", self._compute_time_limit(job)
+                    job.reference, job.host, f"train in round {job.round}", self._compute_job_time_limit(job)
                 )
                 return self.unpack_host_reply(job, answer)
             except LostError as lost:
@@ -307,7 +313,7 @@ class HostedGrid(NodeGrid):
                 self._mark_crashing_clients(job)
                 job.reference = self.send_job(job)
 
-    def _compute_time_limit(self, job: HostJob) -> float | None:
+    def _compute_job_time_limit(self, job: HostJob) -> float | None:
         """Return the time limit of a job in seconds, or None without `client.timeout_s`.
 
         The limit leaves the worker enough time to time out slow clients itself: first in batches, then one by one.
@@ -379,7 +385,7 @@ class HostedGrid(NodeGrid):
         for host, job in sorted(jobs.items()):
             try:
                 # A host handles calls in order, so the next call would have to wait for this one anyway.
-                self.hosts.wait(job.reference, host, "finish", self._compute_time_limit(job))
+                self.hosts.wait(job.reference, host, "finish", self._compute_job_time_limit(job))
             except LostError as lost:
                 self._report_notice(str(lost), lost.kind, job)
                 self._lost.add(host)

@@ -21,7 +21,7 @@ def _rebuild_record(kind: int, content: dict[str, Any]) -> Any:
     return record
 
 
-def _reduce_record(record: Any) -> tuple[Any, ...]:
+def _pickle_flower_record(record: Any) -> tuple[Any, ...]:
     return _rebuild_record, (_RECORD_TYPES.index(type(record)), dict(record.__dict__["_data"]))
 
 
@@ -34,4 +34,4 @@ def register_record_picklers() -> None:
     3
     """
     for kind in _RECORD_TYPES:
-        copyreg.pickle(kind, _reduce_record)
+        copyreg.pickle(kind, _pickle_flower_record)

@@ -49,7 +49,7 @@ def build_model_versions_record(task: Task) -> ArrayRecord:
     return arrays.build_array_record(**{PARAMS: task.params, **versions})
 
 
-def _decode_buffered_work(header: Mapping[str, Any], model: Any) -> BufferedWork:
+def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> BufferedWork:
     orders = {
         version: ClientInstructions(
             {name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate
@@ -115,7 +115,7 @@ def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
     """
     if isinstance(request, Task):
         return request.clients_to_train
-    header, columns = _read_header_and_columns(request)
+    header, columns = _read_task_header_and_arrays(request)
     return decode_task(request).clients_to_train if "buffered" in header else columns[0].view(np.int64)
 
 
@@ -137,7 +137,7 @@ def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple
 def decode_task(content: RecordDict) -> Task:
     """Decode a training task from the Flower records that `encode_task` produced."""
     model: Any = content[MODEL]
-    header, block = _read_header_and_columns(content)
+    header, block = _read_task_header_and_arrays(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
     sums = {name: restore_request(options, columns) for name, *options in header["sums"]}
@@ -157,7 +157,7 @@ def decode_task(content: RecordDict) -> Task:
         instructions=order,
         # The last column, after those of the order.
         all_clients=next(columns).view(np.int64) if "everyone" in header else None,
-        buffered=_decode_buffered_work(header["buffered"], model) if "buffered" in header else None,
+        buffered=_decode_async_training_work(header["buffered"], model) if "buffered" in header else None,
         receivers=np.array(header["receivers"], np.int64) if "receivers" in header else None,
         offline=np.array(header["offline"], np.int64) if "offline" in header else None,
     )
@@ -205,7 +205,7 @@ def decode_reply(content: RecordDict) -> Reply:
     )
 
 
-def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
+def _read_task_header_and_arrays(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
     """Return the JSON header and the arrays of a training task that is encoded as Flower records.
 
     The first array holds the client ids (int64 viewed as float64), and the others hold the aggregation coefficients.
@@ -222,7 +222,7 @@ ACTION_RECORD = "peer"
 
 
 def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
-    """Encode a named request to a node, or the node's reply, as a Flower record.
+    """Encode a command from the server to a node (group of clients), or the node's reply, as a Flower record.
 
     `action` is the name, `fields` holds JSON values, and `arrays` holds one-dimensional arrays.
 
@@ -236,7 +236,10 @@ def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArr
 
 
 def decode_action(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
-    """Return the action's name, the JSON values and the arrays from a Flower record that `encode_action` produced."""
+    """Decode a command from the server to a node, or the node's reply, from a Flower record.
+
+    Return the command's name, its JSON values and its arrays. This is the inverse of `encode_action`.
+    """
     config = content.config_records[ACTION_RECORD]
     arrays = {}
     for key, value in config.items():

@@ -33,7 +33,10 @@ class SerialGrid(NodeGrid):
         return PendingTasks(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
     def begin_tasks(self, sent: PendingTasks) -> list[StartedTask]:
-        """Start the tasks that were sent, so that their clients can train in one batch with those of other runs."""
+        """Prepare a round's pending training tasks, without training their clients yet.
+
+        This lets the caller train the clients of several runs together in one batch.
+        """
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
@@ -65,7 +68,7 @@ class SerialGrid(NodeGrid):
         return results
 
     def pick_one_node_per_host(self) -> list[int]:
-        """Return node 0, which stands for the only process of the serial backend."""
+        """Return only node 0, because the serial backend runs all nodes (groups of clients) in one process."""
         return [0]
 
     def describe(self) -> dict[str, Any]:
@@ -73,4 +76,4 @@ class SerialGrid(NodeGrid):
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 
     def close(self) -> None:
-        """Do nothing, because this grid holds no resources."""
+        """Do nothing, because the serial backend has no worker processes or shared memory to release."""

@@ -30,7 +30,7 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
     if not str(store).strip():
         raise ScenarioError(f"metrics.store: the database address is empty; {allowed}")
     if isinstance(store, Path) or "://" not in store:
-        return URL.create("sqlite", database=_resolve_file(store, start))
+        return URL.create("sqlite", database=_resolve_database_path(store, start))
     try:
         url = make_url(store)
     except (ArgumentError, ValueError) as error:
@@ -42,10 +42,10 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
         raise ScenarioError(f"metrics.store: the database type {kind!r} is not supported; {allowed}")
     if url.database in (None, "", ":memory:"):
         raise ScenarioError(f"metrics.store: an in-memory database would be lost when the run ends; {allowed}")
-    return url.set(database=_resolve_file(str(url.database), start))
+    return url.set(database=_resolve_database_path(str(url.database), start))
 
 
-def _resolve_file(path: str | Path, start: str) -> str:
+def _resolve_database_path(path: str | Path, start: str) -> str:
     return str(check_path(resolve_path(path, start).absolute(), "metrics.store"))
 
 

@@ -74,7 +74,9 @@ class ClientScores:
 
 
 def group_by_absence(values: Vector, absence: Vector) -> dict[range, float]:
-    """Average per-client values by the rounds since the client last took part: 0, 1, 2-3, 4-7, ... NaN is ignored.
+    """Average a per-client score over clients that have been absent for a similar number of rounds.
+
+    The bins are 0, 1, 2-3, 4-7, ... rounds since the client last took part. NaN is ignored.
 
     >>> group_by_absence(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
     {range(0, 1): 0.9, range(2, 4): 0.6}

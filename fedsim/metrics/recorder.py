@@ -38,7 +38,10 @@ class Recorder:
         self.close()
 
     def emit(self, event: Event) -> None:
-        """Queue an event for every sink without waiting. Raise AssertionError if it has an unregistered metric."""
+        """Queue a run's event for every sink (destination for metrics), without waiting for the sinks.
+
+        Raise AssertionError if the event contains a metric that is not registered.
+        """
         # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
             check_registered(event.values)
@@ -47,7 +50,10 @@ class Recorder:
             thread.put(event)
 
     def discard_after(self, run: str, round: int) -> None:
-        """Emit `RolledBack`, so that sinks discard the rounds after `round`. The order of events is preserved."""
+        """Notify all sinks (destinations for metrics) that the run has returned to the checkpoint of round `round`.
+
+        The sinks receive a `RolledBack` event after all earlier events, and discard the later rounds.
+        """
         self.emit(RolledBack(run=run, round=round))
 
     def flush(self, timeout_s: float = 5.0) -> bool:
@@ -73,7 +79,7 @@ class Recorder:
 
 
 class _EndOfQueue:
-    """The marker that ends the queue of a sink's thread."""
+    """A queue item that signals the background thread of a metrics sink to stop, because no events follow."""
 
 
 class _SinkThread:
@@ -124,27 +130,30 @@ class _SinkThread:
             "%s did not finish in time; %d events were not delivered to it", self._sink.display_name, len(undelivered)
         )
         if undelivered:
-            self._call_safely(lambda: self._sink.rescue(undelivered))
+            self._call_or_disable_sink(lambda: self._sink.rescue(undelivered))
         return False
 
     def _run(self) -> None:
         while True:
-            items = self._wait_for_batch()
+            items = self._wait_for_event_batch()
             # Stored on `self`, so that `join` can rescue the batch if the sink hangs.
             self._batch = [item for item in items if not isinstance(item, threading.Event | _EndOfQueue)]
             if self._batch:
-                self._call_safely(lambda: self._sink.write(self._batch))
+                self._call_or_disable_sink(lambda: self._sink.write(self._batch))
                 self._batch = []
             for item in items:
                 if isinstance(item, threading.Event):  # Release barriers only after the write; `flush` relies on this.
                     item.set()
             if any(isinstance(item, _EndOfQueue) for item in items):
                 break
-            self._call_safely(self._sink.tick)
-        self._call_safely(self._sink.close)
+            self._call_or_disable_sink(self._sink.tick)
+        self._call_or_disable_sink(self._sink.close)
 
-    def _wait_for_batch(self) -> list[Event | threading.Event | _EndOfQueue]:
-        """Wait for a queue item, then briefly for more, so that the thread wakes once per batch of events."""
+    def _wait_for_event_batch(self) -> list[Event | threading.Event | _EndOfQueue]:
+        """Wait for the next metric event in the queue, wait briefly for more, and return them as one batch.
+
+        Batching lets the sink's thread wake up less often.
+        """
         try:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:
@@ -154,7 +163,7 @@ class _SinkThread:
         self._wake_up.clear()
         return [first, *_drain_queue(self._queue)]
 
-    def _call_safely(self, call: Callable[[], None]) -> None:
+    def _call_or_disable_sink(self, call: Callable[[], None]) -> None:
         if self._disabled:
             return
         try:

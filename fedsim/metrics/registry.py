@@ -255,12 +255,14 @@ def list_csv_columns(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _sort_metric_names(names: Set[str]) -> tuple[str, ...]:
-    """Sort names in registry order, followed by the task's own metrics in alphabetical order."""
+    """Sort metric names: first the registered metrics in registration order, then the others alphabetically."""
     return (*(name for name in METRICS if name in names), *sorted(names - METRICS.keys()))
 
 
 def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return the names of the metrics that a run reports, except for tagged metrics (`<name>.<tag>`).
+    """Return the names of the metrics that a run reports, given the features that it uses, such as a virtual clock.
+
+    Metrics with several values per round (named `<name>.<tag>`) are left out.
 
     Parameters
     ----------

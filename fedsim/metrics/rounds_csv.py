@@ -21,7 +21,7 @@ from fedsim.system.files import atomic_write, build_write_error, reporting_disk_
 
 
 @cache
-def _find_count_columns(columns: tuple[str, ...]) -> frozenset[str]:
+def _find_integer_columns(columns: tuple[str, ...]) -> frozenset[str]:
     """Return the columns of rounds.csv that hold counts, which are written as integers."""
     return frozenset(name for name in columns if find_metric(name).is_count)
 
@@ -32,7 +32,7 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
     >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
     '3,,2.0'
     """
-    cells, counts = [], _find_count_columns(columns)
+    cells, counts = [], _find_integer_columns(columns)
     for name in columns:
         number = float(values[name]) if name in values else None
         if number is None:
@@ -45,9 +45,10 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 
 
 class RoundsCsv:
-    """Writes rounds.csv during a run. It continues an existing file; call `truncate` to return to an earlier round.
+    """Writes rounds.csv, the table with one row of metrics per round, during a run.
 
-    Before a checkpoint of round r is committed, `sync` must have returned and `last_written_round` must be at least r.
+    An existing file is continued; call `truncate` to return to an earlier round. Before saving the checkpoint of a
+    round, call `sync` and make sure that `last_written_round` has reached that round.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
@@ -126,7 +127,7 @@ class RoundsCsv:
             f"round {round} was added out of order; rounds must be consecutive"
         )
         self._waiting[round] = (dict(values), awaits_evaluation)
-        self._write()
+        self._write_complete_rows()
 
     def add_evaluation(self, round: int, values: Mapping[str, float]) -> None:
         """Add a round's evaluation metrics to its row and write the row. Round 0, the initial model, has no row."""
@@ -134,7 +135,7 @@ class RoundsCsv:
             return
         assert self._waiting.get(round, ({}, False))[1], f"round {round} is not waiting for an evaluation"
         self._waiting[round] = (self._waiting[round][0] | dict(values), False)
-        self._write()
+        self._write_complete_rows()
 
     def sync(self) -> None:
         """Flush rounds.csv and scalars.csv to disk."""
@@ -144,14 +145,17 @@ class RoundsCsv:
             self.scalars.sync()
 
     def close(self) -> None:
-        """Write all pending rows, even without their evaluation, and close the file. May be called twice."""
+        """Write the remaining rows of rounds.csv, even those that still lack evaluation metrics, and close the file.
+
+        It is safe to call this twice.
+        """
         if self._file is not None:
             self._waiting = {round: (values, False) for round, (values, _) in self._waiting.items()}
-            self._write()
+            self._write_complete_rows()
             self._file.close()
             self._file = None
 
-    def _write(self) -> None:
+    def _write_complete_rows(self) -> None:
         assert self._file is not None, "the file is closed"
         lines = []
         while (entry := self._waiting.get(self.last_written_round + 1)) is not None and not entry[1]:
@@ -179,14 +183,14 @@ def read_rows(path: Path) -> list[dict[str, str]]:
         # Ignore an unfinished last line.
         for row in csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1])):
             # a row with more cells than the header has the key None, one with fewer the value None
-            if None not in row and None not in row.values() and _are_numbers(row.values()):
+            if None not in row and None not in row.values() and _are_cells_numeric(row.values()):
                 rows.append(row)
     except csv.Error:  # An unterminated cell makes the rest of the file unreadable.
         pass
     return rows
 
 
-def _are_numbers(cells: Iterable[str]) -> bool:
+def _are_cells_numeric(cells: Iterable[str]) -> bool:
     """Return whether all cells of a row are empty or numbers."""
     try:
         list(map(float, filter(None, cells)))

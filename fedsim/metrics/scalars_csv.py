@@ -22,13 +22,19 @@ Numbers = npt.NDArray[np.float32]
 
 
 class ScalarsCsv:
-    """Writes scalars.csv, the log of the scalars that clients send instead of whole updates, during a run."""
+    """Writes scalars.csv, which logs the clients' messages when each client sends only a few numbers.
+
+    Such clients send these numbers (scalars) instead of a whole model update.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def add(self, round: int, sent: Iterable[tuple[int, Numbers]]) -> None:
-        """Append one line for each (client id, scalars) pair that the server received in a round."""
+        """Append to scalars.csv the numbers that each client sent in a round instead of a whole model update.
+
+        `sent` holds (client id, numbers) pairs, and each pair becomes one line.
+        """
         lines = [f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent]
         if lines:
             with reporting_disk_errors(self._path), self._path.open("a", encoding="utf-8") as file:
@@ -55,7 +61,7 @@ def _read_complete_lines(path: Path) -> list[str]:
 
 
 def read_scalars(path: Path) -> Mapping[tuple[int, int], Numbers]:
-    """Read a scalars.csv file, and return the scalars that the clients sent, by (round, client).
+    """Read scalars.csv: the numbers that clients sent instead of whole model updates, by (round, client).
 
     Raises
     ------

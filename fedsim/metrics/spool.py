@@ -35,7 +35,7 @@ EVENTS_PER_TRANSACTION = 500
 """Events per transaction when a spool is delivered."""
 
 
-def _encode_header(store: str) -> bytes:
+def _encode_spool_file_header(store: str) -> bytes:
     return json.dumps({"spool": SPOOL_FORMAT.version, "store": store}, separators=(",", ":")).encode() + b"\n"
 
 
@@ -78,12 +78,12 @@ class Spool:
         return str(read_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
-        """Append events to the buffer file and flush it to disk. On an OSError, none of them is appended."""
+        """Append a run's undelivered events to the buffer file, and flush it to disk. On OSError, none is appended."""
         content = "".join(to_json(event) + "\n" for event in events).encode()
         with self._mutex:
-            file = self._open(create=True)
+            file = self._open_and_lock_file(create=True)
             end = os.lseek(file, 0, os.SEEK_END)
-            header = b"" if end else _encode_header(self._store)
+            header = b"" if end else _encode_spool_file_header(self._store)
             try:
                 remaining = memoryview(header + content)
                 while remaining:
@@ -94,7 +94,9 @@ class Spool:
                 raise
 
     def deliver(self, write: Callable[[Sequence[Event]], None]) -> int:
-        """Pass all buffered events to `write` in order, remove the buffer file, and return the number of events.
+        """Pass a run's buffered events to the callback `write` in order, then remove the buffer file.
+
+        Return the number of events.
 
         Exceptions from `write` propagate. This object does not resend batches that were accepted. Another process may,
         which is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
@@ -104,24 +106,24 @@ class Spool:
             with self._mutex:
                 if not self.has_undelivered_events:
                     return count
-                lines, end = self._read_next_lines()
+                lines, end = self._read_undelivered_lines()
                 if not lines:
-                    self._remove()
+                    self._delete_buffer_file()
                     return count
-            events = list(self._decode_lines(lines))  # outside the lock: a slow store must not hold up `append`
+            events = list(self._decode_event_lines(lines))  # outside the lock: a slow store must not hold up `append`
             if events:
                 write(events)
             count += len(events)
             self._delivered = end  # Advance only after `write` succeeded, so that a failed batch is retried.
 
     def close(self) -> None:
-        """Close and unlock the buffer file. Undelivered events stay in it."""
+        """Close and unlock the file that buffers a run's undelivered events. The events stay in the file."""
         with self._mutex:
             if self._file is not None:
                 os.close(self._file)
                 self._file = None
 
-    def _open(self, *, create: bool) -> int:
+    def _open_and_lock_file(self, *, create: bool) -> int:
         if self._file is not None:
             return self._file
         # Without locks, the lock file of the run folder is the only sign that the spool's owner may still be writing.
@@ -145,8 +147,8 @@ class Spool:
         self._file, self._delivered = file, 0
         return file
 
-    def _read_next_lines(self) -> tuple[list[bytes], int]:
-        file = self._open(create=False)
+    def _read_undelivered_lines(self) -> tuple[list[bytes], int]:
+        file = self._open_and_lock_file(create=False)
         lines: list[bytes] = []
         end = self._delivered
         # Duplicate the descriptor, so that the spool stays open and locked when the reader closes.
@@ -161,7 +163,7 @@ class Spool:
                     break
         return lines, end
 
-    def _decode_lines(self, lines: Sequence[bytes]) -> Iterator[Event]:
+    def _decode_event_lines(self, lines: Sequence[bytes]) -> Iterator[Event]:
         for line in lines:
             try:
                 yield from_json(line)
@@ -173,7 +175,7 @@ class Spool:
                 with open(invalid_file, "ab") as file:
                     file.write(line)
 
-    def _remove(self) -> None:
+    def _delete_buffer_file(self) -> None:
         assert self._file is not None
         self.path.unlink(missing_ok=True)  # Still locked, so no other process can have started writing.
         os.close(self._file)
@@ -181,7 +183,10 @@ class Spool:
 
 
 def _trim_unfinished_line(file: int) -> None:
-    """Remove an unfinished last line left by a killed process. Its `append` never returned, so it is safe to drop."""
+    """Remove the half-written last line that a killed process left in the file of undelivered events.
+
+    The write of that line was never confirmed, so the line is safe to drop.
+    """
     size = os.lseek(file, 0, os.SEEK_END)
     keep = size
     while keep:

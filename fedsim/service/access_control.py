@@ -100,7 +100,7 @@ class AccessRules:
 
 
 def build_session_cookie(token: str) -> str:
-    """Return the session cookie for a token. The token cannot be recovered from it."""
+    """Return the browser cookie that stands for an access token. The token cannot be recovered from the cookie."""
     return hmac.new(token.encode("utf-8", "surrogatepass"), b"fedsim session", sha256).hexdigest()
 
 
@@ -121,7 +121,7 @@ class _RequestRejectedError(Exception):
 
 
 class AccessMiddleware:
-    """ASGI middleware that applies the access rules to every request."""
+    """ASGI middleware that checks the access token, host name and size of every HTTP request."""
 
     def __init__(self, app: ASGIApp, access: AccessRules) -> None:
         self._app = app
@@ -171,7 +171,11 @@ class AccessMiddleware:
             message = await receive()
             body = message.get("body", b"")
             received_bytes += len(body)  # content-length may be missing, or wrong
-            refusal = _build_too_large_response(limit) if received_bytes > limit else _check_body_chunk(counter, body)
+            refusal = (
+                _build_body_too_large_response(limit)
+                if received_bytes > limit
+                else _check_request_body_chunk(counter, body)
+            )
             if refusal is not None:
                 raise _RequestRejectedError
             return message
@@ -202,7 +206,9 @@ class AccessMiddleware:
         length = headers.get("content-length", "0")
         if not length.isascii() or not length.isdigit():
             return _build_error_response(400, "content-length is not a number")
-        return _build_too_large_response(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
+        return (
+            _build_body_too_large_response(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
+        )
 
     async def _login(self, receive: Receive) -> Response:
         body = b""
@@ -210,7 +216,7 @@ class AccessMiddleware:
             message = await receive()
             body += message.get("body", b"")
             if len(body) > self._access.limits.login_bytes:
-                return _build_too_large_response(self._access.limits.login_bytes)
+                return _build_body_too_large_response(self._access.limits.login_bytes)
             if not message.get("more_body"):
                 break
         token = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
@@ -250,8 +256,11 @@ def _build_error_response(status: int, text: str) -> Response:
     return JSONResponse({"detail": text}, status)
 
 
-def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | None:
-    """Count the JSON tokens in the next chunk of a request body. Return an error response if a check fails."""
+def _check_request_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | None:
+    """Check the next chunk of an HTTP request's JSON body against the limits on its complexity.
+
+    Return an error response if the body is malformed or has too many JSON tokens, and None otherwise.
+    """
     try:
         counter.count_chunk(chunk)
     except BodyTooComplexError as error:
@@ -261,7 +270,7 @@ def _check_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Response | Non
     return None
 
 
-def _build_too_large_response(limit: int) -> Response:
+def _build_body_too_large_response(limit: int) -> Response:
     return _build_error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
 
 

@@ -33,7 +33,10 @@ RoundNumber = Annotated[int, Query(ge=0, le=10**9)]
 
 @dataclass
 class ServiceState:
-    """The state that all routes share: the database, its write lock, the limit on streams, and the shutdown flag."""
+    """The objects that all HTTP routes of `fedsim serve` share.
+
+    They are the results database, its write lock, the limit on open live-update streams, and the shutdown flag.
+    """
 
     store: Store
     is_writable: bool = True
@@ -53,26 +56,28 @@ class ServiceState:
         return details
 
     def reserve_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
-        """Count an event stream against the limit on open streams until it ends.
+        """Count a live-update stream (server-sent events) against the server's limit on open streams, until it ends.
 
         Raise HTTP 503 if the limit is reached.
         """
         if not self.stream_slots.acquire(blocking=False):
-            raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
+            raise HTTPException(
+                503, f"{MAX_STREAMS} live-update streams are already open; try again later", {"retry-after": "10"}
+            )
         return event_streams.stream_with_cleanup(source, self.stream_slots.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
     """Return the FastAPI router with all routes under /api."""
     router = APIRouter(prefix="/api", responses=API_ERRORS)
-    _add_collection_routes(router, state)
-    _add_run_routes(router, state)
-    _add_client_routes(router, state)
-    _add_stream_routes(router, state)
+    _add_multi_run_routes(router, state)
+    _add_single_run_routes(router, state)
+    _add_client_statistics_routes(router, state)
+    _add_live_update_routes(router, state)
     return router
 
 
-def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
+def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs")
     def runs(
         response: Response,
@@ -153,7 +158,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         """
         if not state.is_writable:
             raise HTTPException(
-                503, "the store is read-only, so this server cannot record events", {"retry-after": "60"}
+                503, "the results database is read-only, so this server cannot record events", {"retry-after": "60"}
             )
         decoded = [event.to_event() for event in batch.root]
         if decoded:
@@ -165,7 +170,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         return {"recorded": len(decoded)}
 
 
-def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
+def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs/{run}", responses=NOT_FOUND_ERROR)
     def one(run: str) -> dict[str, Any]:
         """Return a run's settings, status, versions, hashes, summary and metric names."""
@@ -229,7 +234,7 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         return StreamingResponse(_stream_csv(state.store, run), media_type="text/csv; charset=utf-8", headers=headers)
 
 
-def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
+def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs/{run}/clients", responses=NOT_FOUND_ERROR)
     def clients(
         run: str,
@@ -258,7 +263,7 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
         return compute_participation_grid(state.store, run, count, first=first, last=last, rows=rows, columns=columns)
 
 
-def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
+def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
         state.read_run(run)
@@ -305,7 +310,7 @@ def _build_run_description(details: dict[str, Any]) -> RunDescription:
 
 
 def _remove_nul_characters(text: str | None) -> str | None:
-    """Remove NUL characters, which databases reject."""
+    """Remove NUL characters from the text of an HTTP request, because databases reject them."""
     return None if text is None else text.replace("\0", "")
 
 

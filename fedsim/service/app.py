@@ -36,7 +36,7 @@ def create_app(store: Store, access: AccessRules | None = None, *, writes: bool 
     )
     app.state.service = ServiceState(store, writes, poll_s)
     app.include_router(build_routes(app.state.service))
-    _add_page_routes(app)
+    _add_dashboard_routes(app)
     _add_monitoring_routes(app, store)
 
     @app.exception_handler(RequestValidationError)
@@ -57,7 +57,7 @@ def create_app(store: Store, access: AccessRules | None = None, *, writes: bool 
     return app
 
 
-def _add_page_routes(app: FastAPI) -> None:
+def _add_dashboard_routes(app: FastAPI) -> None:
     @app.get("/", include_in_schema=False)
     def index(request: Request) -> Response:
         return ASSETS["index.html"].build_response(request)

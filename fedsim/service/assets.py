@@ -44,7 +44,10 @@ class Asset:
         return f'"{sha256(self.content).hexdigest()[:20]}"'
 
     def build_response(self, request: Request) -> Response:
-        """Return the file, compressed if the client accepts gzip, or 304 if the client's copy is current."""
+        """Return the HTTP response for a static file of the dashboard.
+
+        The file is compressed if the browser accepts gzip. The status is 304 if the browser's cached copy is current.
+        """
         kind = f"{MEDIA_TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
         # With `no-cache` the browser revalidates its copy each time, so an upgrade takes effect immediately.
         headers = {"etag": self.etag, "cache-control": "no-cache", "vary": "accept-encoding"}

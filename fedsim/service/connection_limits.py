@@ -34,12 +34,13 @@ class TimeoutProtocol(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Start the timeout for the first request, and close a waiting connection if a limit is exceeded."""
         super().connection_made(transport)
-        self._await_request()
+        self._start_request_timeout()
         connections = [connection for connection in self.connections if isinstance(connection, TimeoutProtocol)]
         same_peer = [connection for connection in connections if connection._client_address == self._client_address]
         # Never empty, because the new connection is waiting.
         waiting = sorted(
-            (connection for connection in connections if connection._is_waiting), key=TimeoutProtocol._get_waiting_start
+            (connection for connection in connections if connection._is_waiting_for_request),
+            key=TimeoutProtocol._get_request_deadline,
         )
         limit = compute_connection_limit()
         if len(waiting) > limit // 2:
@@ -53,38 +54,38 @@ class TimeoutProtocol(H11Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request timeout when the connection closes."""
-        self._cancel_deadline()
+        self._cancel_request_timeout()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         """Process received bytes. The request timeout keeps running until a request's headers are complete."""
         super().data_received(data)
         if self.cycle is None or self.cycle.response_complete:
-            self._await_request()
+            self._start_request_timeout()
         else:
-            self._cancel_deadline()
+            self._cancel_request_timeout()
 
     @property
     def _client_address(self) -> Any:
         return self.client[0] if self.client else None
 
     @property
-    def _is_waiting(self) -> bool:
+    def _is_waiting_for_request(self) -> bool:
         return self._deadline is not None
 
-    def _get_waiting_start(self) -> float:
+    def _get_request_deadline(self) -> float:
         return self._deadline.when() if self._deadline is not None else 0.0
 
-    def _await_request(self) -> None:
+    def _start_request_timeout(self) -> None:
         if self._deadline is None and not self.transport.is_closing():
             self._deadline = self.loop.call_later(self.request_s, self._close_connection)
 
-    def _cancel_deadline(self) -> None:
+    def _cancel_request_timeout(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
     def _close_connection(self) -> None:
-        self._cancel_deadline()
+        self._cancel_request_timeout()
         self.connections.discard(self)
         self.transport.abort()

@@ -14,7 +14,7 @@ class ErrorResponse(BaseModel):
 
 
 class ValidationProblem(BaseModel):
-    """One validation error and its location in the request."""
+    """One reason why an HTTP request is malformed, with the location of the invalid field."""
 
     at: Annotated[str, Field(max_length=200, description="Dotted path of the invalid value")]
     problem: Annotated[str, Field(max_length=500)]
@@ -29,37 +29,41 @@ class ValidationErrorResponse(BaseModel):
 ResponseDeclarations = dict[int | str, dict[str, Any]]
 
 
-def _declare_response(description: str, model: Any = ErrorResponse, header: str | None = None) -> dict[str, Any]:
+def _declare_openapi_error_response(
+    description: str, model: Any = ErrorResponse, header: str | None = None
+) -> dict[str, Any]:
     declared = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
     return {"description": description, "model": model, **declared}
 
 
 COMMON_ERRORS: ResponseDeclarations = {
-    400: _declare_response("The request is invalid", ErrorResponse | ValidationErrorResponse),
-    405: _declare_response("The method is not allowed; HEAD is not supported", header="allow"),
-    413: _declare_response("The body is too large"),
-    414: _declare_response("The query is too long"),
-    503: _declare_response("The store is temporarily unavailable; retry later", header="retry-after"),
+    400: _declare_openapi_error_response("The request is invalid", ErrorResponse | ValidationErrorResponse),
+    405: _declare_openapi_error_response("The method is not allowed; HEAD is not supported", header="allow"),
+    413: _declare_openapi_error_response("The body is too large"),
+    414: _declare_openapi_error_response("The query is too long"),
+    503: _declare_openapi_error_response("The store is temporarily unavailable; retry later", header="retry-after"),
 }
 """The errors that any route may return."""
-UNAUTHORIZED_ERROR: ResponseDeclarations = {401: _declare_response("A token is needed", header="www-authenticate")}
+UNAUTHORIZED_ERROR: ResponseDeclarations = {
+    401: _declare_openapi_error_response("A token is needed", header="www-authenticate")
+}
 API_ERRORS: ResponseDeclarations = {
     **COMMON_ERRORS,
     **UNAUTHORIZED_ERROR,
-    422: _declare_response("A parameter or the body failed validation", ValidationErrorResponse),
+    422: _declare_openapi_error_response("A parameter or the body failed validation", ValidationErrorResponse),
 }
-NOT_FOUND_ERROR: ResponseDeclarations = {404: _declare_response("There is no such run")}
+NOT_FOUND_ERROR: ResponseDeclarations = {404: _declare_openapi_error_response("There is no such run")}
 FORBIDDEN_ERROR: ResponseDeclarations = {
-    403: _declare_response("The run was started by another sender; nothing was recorded")
+    403: _declare_openapi_error_response("The run was started by another sender; nothing was recorded")
 }
 
 
 def declare_json_errors(responses: ResponseDeclarations) -> ResponseDeclarations:
     """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
-    return {status: _declare_as_json(declared) for status, declared in responses.items()}
+    return {status: _declare_error_body_as_json(declared) for status, declared in responses.items()}
 
 
-def _declare_as_json(declared: dict[str, Any]) -> dict[str, Any]:
+def _declare_error_body_as_json(declared: dict[str, Any]) -> dict[str, Any]:
     models = [
         {"$ref": f"#/components/schemas/{model.__name__}"}
         for model in get_args(declared["model"]) or [declared["model"]]

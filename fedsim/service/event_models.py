@@ -45,14 +45,14 @@ MAX_SUMMARY_DEPTH = 20
 _NOT_FINITE = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
-def _parse_non_finite(value: Any) -> Any:
+def _parse_nan_or_infinity(value: Any) -> Any:
     return _NOT_FINITE.get(value, value) if isinstance(value, str) else value
 
 
 Number = Annotated[
     float,
     Field(strict=True),
-    BeforeValidator(_parse_non_finite),
+    BeforeValidator(_parse_nan_or_infinity),
     PlainSerializer(lambda value: value if math.isfinite(value) else str(value)),
     WithJsonSchema({"anyOf": [{"type": "number"}, {"enum": list(_NOT_FINITE)}]}),
 ]
@@ -61,11 +61,11 @@ Number = Annotated[
 Values = Annotated[dict[MetricName, Number], Field(max_length=2_000)]
 
 
-class _StrictModel(BaseModel):
+class _StrictRequestSchema(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
-class EncodedArray(_StrictModel):
+class EncodedArray(_StrictRequestSchema):
     """A NumPy array in a request: its dtype, its shape, and its little-endian bytes in C order, encoded in base64."""
 
     dtype: Literal["<i8", "<i4", "<i2", "|i1", "<u8", "<u4", "<u2", "|u1", "<f8", "<f4", "|b1"]
@@ -91,16 +91,16 @@ class EncodedArray(_StrictModel):
 Vectors = Annotated[dict[VectorName, EncodedArray], Field(max_length=50)]
 
 
-class _Event(_StrictModel):
+class _BaseEventSchema(_StrictRequestSchema):
     run: RunId
     wall_time: Seconds
 
     def to_event(self) -> Event:
-        """Convert this validated item of a request to the event that the database stores."""
+        """Convert an event that was received over HTTP and validated to the event object that the database stores."""
         return event_from_dict(self.model_dump())
 
 
-class RunStartedEvent(_Event):
+class RunStartedEvent(_BaseEventSchema):
     """The event that reports that a run has started or resumed."""
 
     event: Literal["RunStarted"]
@@ -117,7 +117,7 @@ class RunStartedEvent(_Event):
     store: LongText = ""
 
 
-class RoundDoneEvent(_Event):
+class RoundDoneEvent(_BaseEventSchema):
     """The event that reports the metrics of a finished training round."""
 
     event: Literal["RoundDone"]
@@ -126,7 +126,7 @@ class RoundDoneEvent(_Event):
     vectors: Vectors = Field(default_factory=dict)
 
 
-class EvaluatedEvent(_Event):
+class EvaluatedEvent(_BaseEventSchema):
     """The event that reports the metrics from evaluating the model after a round."""
 
     event: Literal["Evaluated"]
@@ -135,7 +135,7 @@ class EvaluatedEvent(_Event):
     vectors: Vectors = Field(default_factory=dict)
 
 
-class NoticeEvent(_Event):
+class NoticeEvent(_BaseEventSchema):
     """The event that reports something unexpected in a run, such as a crash or a retry."""
 
     event: Literal["Notice"]
@@ -147,14 +147,14 @@ class NoticeEvent(_Event):
     attempt: Round = 0
 
 
-class RolledBackEvent(_Event):
+class RolledBackEvent(_BaseEventSchema):
     """The event that reports that a run has returned to a checkpoint. The results of later rounds are discarded."""
 
     event: Literal["RolledBack"]
     round: Round
 
 
-class RunEndedEvent(_Event):
+class RunEndedEvent(_BaseEventSchema):
     """The event that reports the final status and the summary of a run."""
 
     event: Literal["RunEnded"]
@@ -162,16 +162,16 @@ class RunEndedEvent(_Event):
     summary: dict[str, Any] = Field(default_factory=dict)
 
     @model_validator(mode="after")
-    def _check_depth(self) -> RunEndedEvent:
+    def _check_summary_nesting(self) -> RunEndedEvent:
         level: list[Any] = [self.summary]
         for _ in range(MAX_SUMMARY_DEPTH):
-            level = [inner for item in level for inner in _list_children(item)]
+            level = [inner for item in level for inner in _list_nested_json_values(item)]
             if not level:
                 return self
         raise ValueError(f"the run's summary is nested deeper than {MAX_SUMMARY_DEPTH} levels")
 
 
-def _list_children(value: Any) -> list[Any]:
+def _list_nested_json_values(value: Any) -> list[Any]:
     return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
 
 

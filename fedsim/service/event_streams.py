@@ -88,13 +88,13 @@ async def stream_run_changes(
                 return
             if before is None or now[1] < before[1]:
                 content, last_rounds = await run_sync(build_snapshot, store, run, points)
-                yield _build_event("snapshot", {**_describe_progress(now), **content})
+                yield _build_server_sent_event("snapshot", {**_build_run_progress_payload(now), **content})
             elif now != before:
-                content, new_last_rounds = await run_sync(_read_new_values, store, run, last_rounds)
+                content, new_last_rounds = await run_sync(_read_new_metric_values, store, run, last_rounds)
                 last_rounds = last_rounds | new_last_rounds
-                yield _build_event("rounds", {**_describe_progress(now), **content})
+                yield _build_server_sent_event("rounds", {**_build_run_progress_payload(now), **content})
             elif now[0] != "running":
-                yield _build_event("end", _describe_progress(now))
+                yield _build_server_sent_event("end", _build_run_progress_payload(now))
                 return
             before = now
         except queries.Unreachable as error:
@@ -112,14 +112,16 @@ async def stream_run_list_changes(
         try:
             now = await run_sync(queries.read_change_fingerprint, store)
             if now != before:
-                yield _build_event("changed", {"runs": now[0]})
+                yield _build_server_sent_event("changed", {"runs": now[0]})
             before = now
         except queries.Unreachable as error:
             yield ServerSentEvent(comment=" ".join(str(error).split())[:200])
         await anyio.sleep(poll_s)
 
 
-def _read_new_values(store: Store, run: str, last_rounds: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
+def _read_new_metric_values(
+    store: Store, run: str, last_rounds: dict[str, int]
+) -> tuple[dict[str, Any], dict[str, int]]:
     wanted = {(run, name): last_rounds.get(name, -1) for name in select_page_metrics(store, run)}
     curves = queries.read_series(store, wanted)
     new_points = {
@@ -129,11 +131,11 @@ def _read_new_values(store: Store, run: str, last_rounds: dict[str, int]) -> tup
     return {"series": new_points}, {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
 
 
-def _describe_progress(now: tuple[str, int, float]) -> dict[str, Any]:
+def _build_run_progress_payload(now: tuple[str, int, float]) -> dict[str, Any]:
     return {"status": now[0], "round": now[1], "updated": now[2]}
 
 
-def _build_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
+def _build_server_sent_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
     return ServerSentEvent(event=name, raw_data=json.dumps(content, allow_nan=False, separators=(",", ":")))
 
 

@@ -13,7 +13,10 @@ BACKLOG = 2048
 
 
 class Server(uvicorn.Server):
-    """A uvicorn server that ends the event streams on shutdown. Otherwise it would wait for them forever."""
+    """The uvicorn web server of `fedsim serve`. It ends the dashboard's live-update streams on shutdown.
+
+    A plain uvicorn server would wait for those streams forever.
+    """
 
     def __init__(self, app: FastAPI) -> None:
         config = uvicorn.Config(

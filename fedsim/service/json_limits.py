@@ -43,7 +43,7 @@ class JsonTokenCounter:
         Raises BodyTooComplexError for too many events or tokens, and ValueError for a NUL byte or too deep nesting.
         """
         if b"\0" in chunk:
-            raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
+            raise ValueError("the request body is not UTF-8 JSON: it contains a NUL byte")
         position = 0
         if self._escaped and chunk:  # The first byte is escaped, so it cannot end the string.
             chunk = b"_" + chunk[1:]
@@ -78,8 +78,8 @@ class JsonTokenCounter:
         self._in_event += 1
         self._in_all += 1
         if self._depth > MAX_DEPTH:
-            raise ValueError(f"the body is nested deeper than {MAX_DEPTH} levels")
+            raise ValueError(f"the request body is nested deeper than {MAX_DEPTH} levels")
         if self.events > MAX_EVENTS:
-            raise BodyTooComplexError(f"the body has too many events; send at most {MAX_EVENTS} events at once")
+            raise BodyTooComplexError(f"the request body has too many events; send at most {MAX_EVENTS} events at once")
         if self._in_event > MAX_TOKENS_PER_EVENT or self._in_all > MAX_TOKENS_PER_BODY:
-            raise BodyTooComplexError("the body has too many values; send fewer events or metrics at once")
+            raise BodyTooComplexError("the request body has too many values; send fewer events or metrics at once")

@@ -34,16 +34,16 @@ SPEED_WINDOW_ROUNDS = 20
 def format_prometheus_text(store: Store) -> bytes:
     """Return the run counts and the latest metrics of recent runs in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)  # Otherwise registering the collector would query the store.
-    registry.register(_RunCollector(store))
+    registry.register(_RunMetricsCollector(store))
     return generate_latest(registry)
 
 
-class _RunCollector(Collector):
+class _RunMetricsCollector(Collector):
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def collect(self) -> Iterator[Metric]:
-        """Query the store and yield the current Prometheus metrics."""
+        """Read the run counts and the runs' latest values from the database, and yield them as Prometheus metrics."""
         store = self._store
         with store.reading() as connection:
             states = connection.execute(select(RUNS.status, func.count()).group_by(RUNS.status)).all()
@@ -73,9 +73,11 @@ class _RunCollector(Collector):
                 if (run, name) in values:
                     gauge.add_metric(labels, values[run, name])
             yield gauge
-        yield from self._collect_totals(labels_by_run, {row.run: row.round for row in runs})
+        yield from self._collect_traffic_and_speed(labels_by_run, {row.run: row.round for row in runs})
 
-    def _collect_totals(self, labels_by_run: dict[str, list[Any]], reached: dict[str, int]) -> Iterator[Metric]:
+    def _collect_traffic_and_speed(
+        self, labels_by_run: dict[str, list[Any]], reached: dict[str, int]
+    ) -> Iterator[Metric]:
         table = schema.metrics.c
         query = select(table.run, table.metric, func.sum(table.value))
         query = query.where(table.run.in_(list(labels_by_run)), table.metric.in_(TRAFFIC)).group_by(

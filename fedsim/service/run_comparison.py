@@ -45,23 +45,23 @@ def build_comparison_data(
     series = read_series(store, {(description.run, name): -1 for description in runs for name in names})
     grouped = group_by_scenario(runs)
     curves = [
-        _build_curve(description, group, series, metric, axis, points)
+        _build_run_metric_curve(description, group, series, metric, axis, points)
         for group in grouped
         for description in group.runs
         if (description.run, metric) in series
     ]
-    bands = [_build_group_band(group, series, metric, axis, points) for group in grouped]
+    bands = [_build_confidence_band(group, series, metric, axis, points) for group in grouped]
     return {
         "metric": metric,
         "x": axis,
         "level": CONFIDENCE_LEVEL,
         "runs": curves,
         "groups": bands,
-        "table": _build_table(grouped, series, metric),
+        "table": _build_comparison_table(grouped, series, metric),
     }
 
 
-def _build_curve(
+def _build_run_metric_curve(
     description: RunDescription,
     group: RunGroup,
     series: Mapping[RunMetricKey, Series],
@@ -71,12 +71,12 @@ def _build_curve(
 ) -> dict[str, Any]:
     rounds, values = series[description.run, metric]
     indices = select_point_indices(values, points)
-    x = _compute_x_values(series, description.run, axis, rounds[indices])
+    x = _compute_x_axis_positions(series, description.run, axis, rounds[indices])
     curve = {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
     return {"id": description.run, "name": description.name, "seed": description.seed, "group": group.label, **curve}
 
 
-def _build_group_band(
+def _build_confidence_band(
     group: RunGroup, series: Mapping[RunMetricKey, Series], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
     runs = [run for run in group.run_id_by_seed.values() if (run, metric) in series]
@@ -85,8 +85,10 @@ def _build_group_band(
     ).clip_to_range(*get_metric_bounds(metric))
     indices = select_point_indices(band.mean, points)
     rounds = band.rounds[indices].astype(np.int64)
-    x_by_seed = [(series[run, metric][0], _compute_x_values(series, run, axis, series[run, metric][0])) for run in runs]
-    x = _compute_mean_x(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
+    x_by_seed = [
+        (series[run, metric][0], _compute_x_axis_positions(series, run, axis, series[run, metric][0])) for run in runs
+    ]
+    x = _average_x_axis_over_seeds(x_by_seed, rounds) if axis != "round" else rounds.astype(np.float64)
     return {
         "label": group.label,
         "seeds": sorted(group.run_id_by_seed),
@@ -101,7 +103,9 @@ def _build_group_band(
     }
 
 
-def _compute_mean_x(x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]) -> Vector:
+def _average_x_axis_over_seeds(
+    x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]
+) -> Vector:
     all_rounds, x = align_series(x_by_seed)
     at = x[:, np.searchsorted(all_rounds, rounds)]
     is_finite = np.isfinite(at)
@@ -109,7 +113,7 @@ def _compute_mean_x(x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], r
     return mean
 
 
-def _compute_x_values(
+def _compute_x_axis_positions(
     series: Mapping[RunMetricKey, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]
 ) -> Vector:
     """Return the position of each given round on a plot's x axis, such as the elapsed time.
@@ -130,7 +134,7 @@ def _compute_x_values(
     return at
 
 
-def _build_table(
+def _build_comparison_table(
     grouped: Sequence[RunGroup], series: Mapping[RunMetricKey, Series], metric: str
 ) -> list[dict[str, Any]]:
     """Return the comparison table, with one row for each group of runs that differ only in their seed.
@@ -139,7 +143,7 @@ def _build_table(
     """
     final_values = [
         {
-            seed: _get_last_value(series[run, metric])
+            seed: _get_final_metric_value(series[run, metric])
             for seed, run in group.successful_run_ids.items()
             if (run, metric) in series
         }
@@ -152,11 +156,14 @@ def _build_table(
     adjusted = adjust_by_holm([difference.p_value for difference in differences])
     rows: list[dict[str, Any]] = []
     for index, (group, values) in enumerate(zip(grouped, final_values, strict=True)):
-        row: dict[str, Any] = {"label": group.label, "value": _serialize_interval(t_interval(list(values.values())))}
+        row: dict[str, Any] = {
+            "label": group.label,
+            "value": _serialize_confidence_interval(t_interval(list(values.values()))),
+        }
         if index:
             difference = differences[index - 1]
             row["difference"] = {
-                **_serialize_interval(difference),
+                **_serialize_confidence_interval(difference),
                 "p_value": finite_or_none(difference.p_value),
                 "p_holm": finite_or_none(adjusted[index - 1]),
                 "verdict": difference.significant_side,
@@ -165,11 +172,11 @@ def _build_table(
     return rows
 
 
-def _get_last_value(series: Series) -> float:
+def _get_final_metric_value(series: Series) -> float:
     return float(series[1][-1])
 
 
-def _serialize_interval(interval: ConfidenceInterval) -> dict[str, Any]:
+def _serialize_confidence_interval(interval: ConfidenceInterval) -> dict[str, Any]:
     return {
         "mean": finite_or_none(interval.mean),
         "low": finite_or_none(interval.low),

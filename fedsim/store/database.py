@@ -146,14 +146,17 @@ class Store:
 
     @contextmanager
     def reading(self) -> Iterator[Connection]:
-        """Yield a connection for custom queries on the tables in `schema`. Writes are not committed."""
+        """Yield a connection for read queries on the results database. Writes through it are not committed."""
         with self._engine.connect() as connection:
             yield connection
 
     def values(
         self, runs: Sequence[str] | None = None, metrics: Sequence[str] | None = None, since: int = 0
     ) -> list[tuple[str, int, str, float]]:
-        """Return (run, round, metric, value) rows from round `since` on, ordered by run, metric and round."""
+        """Read metric values from the database as (run, round, metric, value) rows, from round `since` on.
+
+        The rows are ordered by run, metric and round.
+        """
         table = schema.metrics
         query = select(table.c.run, table.c.round, table.c.metric, table.c.value)
         if runs is not None:
@@ -175,7 +178,10 @@ class Store:
             return {row[0]: row[1] for row in connection.execute(query.group_by(table.metric))}
 
     def vectors(self, run: str, name: str, first: int = 0, last: int | None = None) -> dict[int, npt.NDArray[Any]]:
-        """Return a run's stored arrays called `name`, by round, for the rounds `first` to `last` inclusive."""
+        """Read one kind of per-round array of a run, such as the participants' ids, and return {round: array}.
+
+        `name` selects the array. The rounds `first` to `last` are included.
+        """
         table = schema.blobs
         query = select(table.c.round, table.c.dtype, table.c.shape, table.c.data)
         query = query.where(table.c.run == run, table.c.name == name, table.c.round >= first).order_by(table.c.round)
@@ -197,7 +203,10 @@ class Store:
 
     @contextmanager
     def writing(self) -> Iterator[Connection]:
-        """Yield a connection inside a transaction. With SQLite it holds the write lock from the start."""
+        """Yield a connection for writing to the results database in one transaction.
+
+        With SQLite, the transaction holds the write lock from its start.
+        """
         with self._writer.begin() as connection:
             yield connection
 

@@ -65,12 +65,12 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     parameters = {}
     if read_only_folder:
         # A reader of WAL, or of a lock folder, writes beside the file, unless the file is opened as immutable.
-        if not lockable or (_is_wal(file) and not Path(f"{file}-wal").exists()):
+        if not lockable or (_uses_write_ahead_log(file) and not Path(f"{file}-wal").exists()):
             parameters = {"immutable": "1"}
     elif not lockable:
         parameters = {"vfs": "unix-dotfile"}  # SQLite locks by creating the folder FILE.lock
         if mount.is_network and mount.type != "lustre":
-            _warn_about_stale_caches(file, mount.type)
+            _warn_about_missing_file_locks(file, mount.type)
     if parameters:
         url = url.set(database=f"file:{quote(str(file))}").update_query_dict({**parameters, "uri": "true"})
     timeout = max(busy_s, ROLLBACK_LOCK_TIMEOUT_S) if mode == "delete" else busy_s
@@ -96,7 +96,9 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
 
 
 def _set_journal_mode(connection: Any, mode: JournalMode | None) -> None:
-    """Set the journal mode, which is stored in the file. None means WAL for a new file and no change otherwise.
+    """Set the journal mode of an SQLite database: write-ahead log (WAL) or rollback journal.
+
+    The mode is stored in the file. If `mode` is None, a new file gets WAL and an existing file keeps its mode.
 
     fedsim never switches a file back to WAL automatically. An NFS server sees the file on a local disk, but other
     machines may use the same file over the network, where WAL is unsafe.
@@ -121,7 +123,7 @@ def _disable_write_ahead_log(connection: Any) -> None:
     connection.execute("SELECT count(*) FROM sqlite_master").fetchall()  # the next read releases the lock
 
 
-def _is_wal(file: Path) -> bool:
+def _uses_write_ahead_log(file: Path) -> bool:
     """Return whether an SQLite file uses a write-ahead log (WAL), according to its header."""
     try:
         with file.open("rb") as stream:
@@ -131,7 +133,7 @@ def _is_wal(file: Path) -> bool:
 
 
 @cache
-def _warn_about_stale_caches(file: Path, file_system: str) -> None:
+def _warn_about_missing_file_locks(file: Path, file_system: str) -> None:
     # NFS and SMB clients refresh their cache when they take a lock on the server. Lustre's cache is always coherent.
     log.warning(
         "%s is on a file system (%s) without locks between machines, so only one machine at a time may use it; "
@@ -142,7 +144,10 @@ def _warn_about_stale_caches(file: Path, file_system: str) -> None:
 
 
 def _create_postgres_engine(url: URL) -> Engine:
-    """Return an engine that keeps no state in the server's session, so that it works through PgBouncer."""
+    """Create the SQLAlchemy engine for a PostgreSQL results database.
+
+    It keeps no state in the server's session, so that it also works through the connection pooler PgBouncer.
+    """
     arguments: dict[str, Any] = {"prepare_threshold": None}  # prepared statements belong to a session
     if "connect_timeout" not in url.query and "PGCONNECT_TIMEOUT" not in os.environ:
         arguments["connect_timeout"] = CONNECT_TIMEOUT_S

@@ -22,8 +22,11 @@ MAX_SQL_PARAMETERS = 999
 
 
 @dataclass
-class _PendingRows:
-    """Pending rows by primary key. A later row replaces an earlier row with the same key."""
+class _PendingDatabaseRows:
+    """Collects the metric values, arrays and notices of a batch of events, to write them to the database together.
+
+    Rows are held by primary key, so a later row replaces an earlier row with the same key.
+    """
 
     metrics: dict[tuple[str, str, int], Row] = field(default_factory=dict)
     blobs: dict[tuple[str, str, int], Row] = field(default_factory=dict)
@@ -36,11 +39,11 @@ class _PendingRows:
             (schema.blobs, self.blobs),
             (schema.notices, self.notices),
         ):
-            _upsert_all(connection, table, list(rows.values()))
+            _upsert_rows(connection, table, list(rows.values()))
             rows.clear()
         if self.progress:
             connection.execute(
-                _build_progress_update(),
+                _build_last_round_update_sql(),
                 [{"of": run, "reached": round, "time": time} for run, (round, time) in self.progress.items()],
             )
             self.progress.clear()
@@ -48,7 +51,7 @@ class _PendingRows:
 
 def write_events(connection: Connection, events: Iterable[Event]) -> None:
     """Write the events of one or more runs to the database tables in order, inside the caller's transaction."""
-    batch = _PendingRows()
+    batch = _PendingDatabaseRows()
     for event in events:
         match event:
             case RoundDone() | Evaluated():
@@ -61,7 +64,7 @@ def write_events(connection: Connection, events: Iterable[Event]) -> None:
                 _write_run_start(connection, event)
             case RolledBack():
                 batch.write(connection)
-                _roll_back(connection, event)
+                _delete_rolled_back_rounds(connection, event)
             case RunEnded():
                 batch.write(connection)
                 _write_run_end(connection, event)
@@ -70,19 +73,21 @@ def write_events(connection: Connection, events: Iterable[Event]) -> None:
 
 def build_upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
     """Return an INSERT that overwrites an existing row with the same primary key, except for the `keep` columns."""
-    return _build_upsert(connection.dialect.name, table, keep)
+    return _build_upsert_for_dialect(connection.dialect.name, table, keep)
 
 
 # Cached, because building and compiling a statement takes longer than writing a round.
 @cache
-def _build_upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
+def _build_upsert_for_dialect(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
     statement = schema.get_insert_statement(dialect, table)
     changed = {c.name: statement.excluded[c.name] for c in table.columns if not c.primary_key and c.name not in keep}
     return statement.on_conflict_do_update(index_elements=list(table.primary_key.columns), set_=changed)
 
 
-def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> None:
-    """Upsert rows with distinct keys, many per statement.
+def _upsert_rows(connection: Connection, table: Table, rows: Sequence[Row]) -> None:
+    """Insert rows into a database table, many per SQL statement, and overwrite rows with the same primary key.
+
+    The given rows must have distinct primary keys.
 
     With `executemany`, sqlite3 releases the GIL for every row and waits to get it back from the training thread, while
     the store stays locked. The SQL is written by hand because SQLAlchemy would recompile it for every call.
@@ -101,7 +106,7 @@ def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> No
 
 
 @cache
-def _build_progress_update() -> Any:
+def _build_last_round_update_sql() -> Any:
     done = schema.runs.c.round
     statement = update(schema.runs).where(schema.runs.c.run == bindparam("of"))
     # A repeated event must not lower the progress.
@@ -118,7 +123,7 @@ def _dump_json(value: Mapping[str, Any]) -> str:
     return sanitize_text(json.dumps(to_json_types(value), allow_nan=False))
 
 
-def _add_metric_rows(batch: _PendingRows, event: RoundDone | Evaluated) -> None:
+def _add_metric_rows(batch: _PendingDatabaseRows, event: RoundDone | Evaluated) -> None:
     run, round = event.run, event.round
     for name, value in event.values.items():
         number = float(value)
@@ -166,7 +171,7 @@ def _write_run_start(connection: Connection, event: RunStarted) -> None:
     )
 
 
-def _roll_back(connection: Connection, event: RolledBack) -> None:
+def _delete_rolled_back_rounds(connection: Connection, event: RolledBack) -> None:
     for table in (schema.metrics, schema.blobs):
         connection.execute(delete(table).where(table.c.run == event.run, table.c.round > event.round))
     columns = schema.notices.c

@@ -35,7 +35,9 @@ def read_round_events(run: str, path: Path) -> list[RoundDone]:
 
 
 def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
-    """Return those of a run's `rounds` for which the database lacks a metric, or None if it is locked or unreachable.
+    """Return the rounds of a run whose metrics are incomplete in the results database.
+
+    Only the given `rounds` are checked. The result is None if the database is locked or unreachable.
 
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
@@ -56,6 +58,9 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
 
 @lru_cache(maxsize=1)
 def _get_cached_store(address: str | Path | URL, thread: int) -> Store:
-    """Return a cached, closed `Store`, so that the runs of a comparison or sweep can reuse its compiled queries."""
+    """Return the cached `Store` object of a results database. The caller has to open it.
+
+    The cache lets the runs of a comparison or sweep reuse the compiled SQL queries.
+    """
     with Store(address, create=False) as store:
         return store

@@ -36,30 +36,33 @@ def list_runs(store: Store, which: RunFilter, limit: int, offset: int) -> tuple[
     page = matches[offset : offset + limit]
     query = select(*LIST_COLUMNS, *TIME_COLUMNS, RUNS.summary).where(RUNS.run.in_([match.run for match in page]))
     with store.reading() as connection:
-        rows = {row.run: _summarize_row(row) for row in connection.execute(query)}
+        rows = {row.run: _build_run_list_entry(row) for row in connection.execute(query)}
     shown = [{**rows[match.run], "group": match.group, "tags": match.tags} for match in page if match.run in rows]
     return shown, len(matches)
 
 
-def _summarize_row(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
-    fields = _replace_non_finite_times(dict(row._mapping))
+def _build_run_list_entry(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
+    fields = _replace_non_finite_timestamps(dict(row._mapping))
     summary = json.loads(fields.pop("summary"))
     final = summary.get("final") if isinstance(summary, dict) else None
     return {"id": fields.pop("run"), **fields, "seed": int(fields["seed"]), "final": final or {}}
 
 
-def _replace_non_finite_times(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace non-finite times by None. An old store may hold them, and JSON cannot represent them."""
+def _replace_non_finite_timestamps(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's database row with each NaN or infinite timestamp replaced by None.
+
+    An old database may hold such timestamps, and JSON cannot represent them.
+    """
     return {**row, **{name: finite_or_none(row[name]) for name in ("started", "updated", "ended") if name in row}}
 
 
 def read_run_details(store: Store, run: str) -> dict[str, Any] | None:
-    """Return all fields of a run, without its metrics, or None if the run does not exist."""
+    """Return a run's settings, status and summary from the database, or None if the run does not exist."""
     with store.reading() as connection:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
     if row is None:
         return None
-    fields = _replace_non_finite_times(dict(row._mapping))
+    fields = _replace_non_finite_timestamps(dict(row._mapping))
     parsed = {name: json.loads(fields[name]) for name in ("versions", "summary")}
     return {"id": fields.pop("run"), **fields, **parsed, "seed": int(fields["seed"])}
 
@@ -72,7 +75,10 @@ def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
 
 
 def read_change_fingerprint(store: Store) -> tuple[int, float, int]:
-    """Return a few numbers that change whenever any run in the database starts, completes a round or ends."""
+    """Return a few numbers that change whenever any run in the database starts, completes a round or ends.
+
+    The dashboard's server polls them to find out when the list of runs needs a refresh.
+    """
     query = select(func.count(), func.coalesce(func.max(RUNS.updated), 0.0), func.coalesce(func.sum(RUNS.round), 0))
     with store.reading() as connection:
         count, updated, rounds = connection.execute(query.select_from(schema.runs)).one()
@@ -142,7 +148,7 @@ def read_latest_values(store: Store, pairs: Iterable[RunMetricKey]) -> dict[RunM
 
 
 def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
-    """Return the mean of each metric over all rounds except the first, which includes warm-up time."""
+    """Return the mean of each given metric over a run's rounds. Round 1 is left out, because it includes warm-up."""
     query = select(METRICS.metric, func.avg(METRICS.value)).where(METRICS.run == run, METRICS.metric.in_(metrics))
     with store.reading() as connection:
         rows = connection.execute(query.where(METRICS.round > 1).group_by(METRICS.metric)).all()
@@ -150,7 +156,7 @@ def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, f
 
 
 def find_main_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
-    """Return the metric to show for each run in the run list: its accuracy, or else another main metric."""
+    """Return the metric that the dashboard's list of runs shows for each run: accuracy, or else another main metric."""
     run_ids, names = list(runs), ("personal_accuracy_mean", *MAIN_METRICS)
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
@@ -162,10 +168,10 @@ def find_main_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
 
 
 def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
-    """Return a small preview curve of `points` values for each run. `chosen` maps each run id to a metric.
+    """Return a small preview curve (a sparkline) of one metric per run, for the dashboard's list of runs.
 
-    The rounds are evenly spaced and include the last round. Each value is the latest one at or before its round, which
-    takes one index lookup.
+    `chosen` maps each run id to its metric. A curve has `points` values, at evenly spaced rounds that include the last
+    round. Each value is the latest one at or before its round, which takes one index lookup.
     """
     curves: dict[str, list[float | None]] = {run: [] for run in chosen}
     place = select(literal(0).label("place")).cte("places", recursive=True)

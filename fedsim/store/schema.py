@@ -136,7 +136,7 @@ def check_schema_version(connection: Connection) -> None:
     number = connection.execute(version.select()).scalar()
     if number != VERSION:
         raise StoreError(
-            f"this store has schema version {number}, but this fedsim reads version {VERSION}; update fedsim"
+            f"this database has schema version {number}, but this fedsim reads version {VERSION}; update fedsim"
         )
 
 

@@ -90,7 +90,10 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
 
 
 def _find_store_folder(store: Store) -> str:
-    """Return the folder of the store's file. Runs directly in that folder belong to no study."""
+    """Return the folder that contains the SQLite results database, or "" for a database server.
+
+    Runs directly in that folder belong to no comparison or sweep.
+    """
     file = get_sqlite_file(store.url)
     return "" if file is None else str(file.absolute().parent)
 

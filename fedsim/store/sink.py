@@ -64,7 +64,9 @@ class DatabaseSink(SpoolingSink):
                 store, new = self._shared.open_store()
                 if new:
                     file = get_sqlite_file(store.url)
-                    self._deliver_abandoned_spools(store.write, None if file is None else file.absolute().parent)
+                    self._deliver_other_runs_buffered_events(
+                        store.write, None if file is None else file.absolute().parent
+                    )
                 store.write(events)
             except BaseException:
                 self._shared.close()
@@ -76,10 +78,10 @@ class DatabaseSink(SpoolingSink):
                 self._shared.close()
 
 
-class _SharedConnection:
-    """The database connection that all runs of this process share.
+class _SharedDatabaseConnection:
+    """A connection to the results database that all runs in this process share.
 
-    `starts` holds the start events of the active runs.
+    `starts` holds the `RunStarted` events of the active runs, which are written again if the database is reopened.
     """
 
     def __init__(self, url: URL, busy_s: float) -> None:
@@ -90,45 +92,48 @@ class _SharedConnection:
         self._identity: tuple[int, ...] | None = None
 
     def open_store(self) -> tuple[Store, bool]:
-        """Return the open store, and whether this call had to open it.
+        """Return the open results database, and whether this call had to open it.
 
-        A store whose file was replaced is reopened, and the active runs are registered in it again.
+        If the database file was replaced, it is reopened and the active runs are registered in it again.
         """
-        if self._store is not None and _read_file_identity(self._url) != self._identity:
+        if self._store is not None and _read_database_inodes(self._url) != self._identity:
             log.warning("the store %s was removed or replaced during the run; reopening it", hide_password(self._url))
             self.close()
         if self._store is not None:
             return self._store, False
         self._store = Store(self._url, busy_s=self._busy_s)
-        self._identity = _read_file_identity(self._url)
+        self._identity = _read_database_inodes(self._url)
         if self.starts:
             self._store.write(list(self.starts.values()))
         return self._store, True
 
     def close(self) -> None:
-        """Close the database. The next write reopens it."""
+        """Close the shared connection to the results database. The next write reopens it."""
         if self._store is not None:
             self._store.close()
             self._store = None
 
 
 @cache
-def _get_shared_connection(url: URL, busy_s: float) -> _SharedConnection:
-    return _SharedConnection(url, busy_s)
+def _get_shared_connection(url: URL, busy_s: float) -> _SharedDatabaseConnection:
+    return _SharedDatabaseConnection(url, busy_s)
 
 
 class SpoolOnlySink(Sink):
-    """Saves all events in a file, to be delivered once the run folder is moved to the database's machine."""
+    """Saves a run's metric events in a local file instead of writing them to the results database.
+
+    The events are delivered later, once the run folder has been moved to the database's machine.
+    """
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
         self._spool = Spool(spool, hide_password(parse_store_address(address)))
 
     def write(self, events: Sequence[Event]) -> None:
-        """Append events to the buffer file and flush it to disk."""
+        """Append a run's metric events to the local buffer file for later delivery, and flush the file to disk."""
         self._spool.append(events)
 
     def close(self) -> None:
-        """Close the buffer file. Its events stay in the file."""
+        """Close the local file that buffers a run's metric events. The events stay in the file for later delivery."""
         self._spool.close()
 
 
@@ -159,8 +164,11 @@ def deliver_spool_to_its_store(spool: str | Path) -> None:
         log.debug("%s: %s", spool, error)
 
 
-def _read_file_identity(url: URL) -> tuple[int, ...] | None:
-    """Return numbers that change when the store's file or its write-ahead log is replaced; None if the file is gone."""
+def _read_database_inodes(url: URL) -> tuple[int, ...] | None:
+    """Return the device and inode numbers of an SQLite database file and of its write-ahead log.
+
+    A change shows that a file was replaced. The result is None if the database is gone, and () for a database server.
+    """
     file = get_sqlite_file(url)
     if file is None:
         return ()

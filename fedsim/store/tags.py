@@ -27,7 +27,10 @@ def check_tag(tag: str) -> str:
 
 
 def add_tag(store: Store, runs: Iterable[str], tag: str, note: str | None = None) -> None:
-    """Add a tag to runs. `note` replaces the tag's note; None keeps the existing note."""
+    """Label the given runs with a tag, such as `best`, in the results database.
+
+    `note` is a free-text comment on the tag. If it is None, an existing comment is kept.
+    """
     rows = [{"run": run, "tag": check_tag(tag), "note": sanitize_text(note or ""), "time": time.time()} for run in runs]
     with store.writing() as connection:
         connection.execute(build_upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
@@ -41,7 +44,10 @@ def remove_tag(store: Store, runs: Collection[str], tag: str) -> int:
 
 
 def read_tags(store: Store) -> dict[str, dict[str, str]]:
-    """Return {run: {tag: note}} for all tagged runs. An old store without the table of tags has none."""
+    """Return the users' tags and their notes for all tagged runs, as {run id: {tag: note}}.
+
+    The result is empty for an old database that has no table of tags.
+    """
     tags_by_run: dict[str, dict[str, str]] = {}
     table = schema.tags
     with store.reading() as connection:

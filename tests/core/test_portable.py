@@ -13,7 +13,7 @@ import pytest
 import fedsim
 from fedsim.__main__ import main
 from fedsim.backends.ray import reaper
-from fedsim.backends.ray.session import _start_reaper
+from fedsim.backends.ray.session import _start_cleanup_process
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.supported import BEYOND, FIRST
 from fedsim.system import portable
@@ -115,7 +115,7 @@ def test_leftover_ray_processes_are_killed_without_proc(tmp_path: Path, monkeypa
     folder.mkdir()
     monkeypatch.setenv(reaper.SESSION_VARIABLE, str(folder))
     with subprocess.Popen([sys.executable, "-c", "input()", "ray"], stdin=subprocess.PIPE) as left:
-        with _start_reaper(folder) as watcher:
+        with _start_cleanup_process(folder) as watcher:
             watcher.communicate()
         assert watcher.returncode == 0
         assert left.wait() == -signal.SIGKILL

@@ -100,7 +100,7 @@ def test_output_lines_of_two_hosts_do_not_interleave(monkeypatch: pytest.MonkeyP
     out = Slow()
     monkeypatch.setattr(sys, "stdout", out)
     outputs = [[("stdout", text) for text in ("printed by", " ", str(host), "\n")] for host in range(2)]
-    threads = [threading.Thread(target=app_run._print_output, args=(one,)) for one in outputs for _ in range(3)]
+    threads = [threading.Thread(target=app_run._print_actor_output, args=(one,)) for one in outputs for _ in range(3)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -56,7 +56,7 @@ def test_ray_hosts_equal_serial(ticks: Any, cluster: str, tmp_path: Path) -> Non
 @pytest.mark.full
 def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[int] = []
-    send, collect = RayGrid.send_job, RayGrid._collect
+    send, collect = RayGrid.send_job, RayGrid._wait_for_job_result
 
     def counted_send(self: Any, job: Any) -> Any:
         passed.append(len(ray.cloudpickle.dumps(job.calls)))
@@ -70,7 +70,7 @@ def test_no_model_passes_through_driver(cluster: str, tmp_path: Path, monkeypatc
         return replies, seconds, published
 
     monkeypatch.setattr(RayGrid, "send_job", counted_send)
-    monkeypatch.setattr(RayGrid, "_collect", counted_collect)
+    monkeypatch.setattr(RayGrid, "_wait_for_job_result", counted_collect)
     totals = []
     for width in (8, 800):
         passed.clear()

@@ -53,13 +53,13 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.pids: dict[int, int] = {}
-        ready = ProcessHosts._await_ready
+        ready = ProcessHosts._wait_for_host_startup
 
         def noted(hosts: ProcessHosts, host: int) -> str:
             self.pids |= {host: hosts.processes[host].pid, -1: hosts._fork_server._process.pid}
             return ready(hosts, host)
 
-        monkeypatch.setattr(ProcessHosts, "_await_ready", noted)
+        monkeypatch.setattr(ProcessHosts, "_wait_for_host_startup", noted)
 
     def at(self, point: str, round: int) -> None:
         """Send the signals that are planned for this point of this round."""

@@ -61,14 +61,14 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.pids: dict[int, int] = {}
-        ready = RayHosts._await_ready
+        ready = RayHosts._wait_for_host_startup
 
         def noted(hosts: RayHosts, host: int) -> str:
             training = ready(hosts, host)
             self.pids[host] = hosts._pid_and_node_id[host][0]
             return training
 
-        monkeypatch.setattr(RayHosts, "_await_ready", noted)
+        monkeypatch.setattr(RayHosts, "_wait_for_host_startup", noted)
 
     def at(self, point: str, round: int) -> None:
         """Send the signals that are planned for this point of this round."""

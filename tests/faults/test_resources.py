@@ -43,14 +43,14 @@ def slope(values: list[int]) -> float:
 @pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
 def test_memory_does_not_grow_with_rounds(strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     places: dict[int, int] = {}
-    ready = RayHosts._await_ready
+    ready = RayHosts._wait_for_host_startup
 
     def noted(hosts: RayHosts, host: int) -> str:
         training = ready(hosts, host)
         places[host] = hosts._pid_and_node_id[host][0]
         return training
 
-    monkeypatch.setattr(RayHosts, "_await_ready", noted)
+    monkeypatch.setattr(RayHosts, "_wait_for_host_startup", noted)
     samples: dict[str, list[int]] = {"driver": [], "host-0": [], "host-1": [], "store": []}
 
     def at(point: str, round: int) -> None:

@@ -160,11 +160,11 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
     full_except(
         [
             ("mifa", "choose", ProcessHosts, "_stop_host"),
-            ("mifa", "choose", ProcessHosts, "_fork"),
+            ("mifa", "choose", ProcessHosts, "_fork_worker_process"),
             ("mifa", "choose", ProcessHosts, "replace"),
             ("mifa", "choose", HostedGrid, "replace_lost_hosts"),
             ("gossip", "choose", ProcessHosts, "replace"),
-            ("gossip", "step", ProcessHosts, "_diagnose_loss"),  # The deferred signal replaces the error.
+            ("gossip", "step", ProcessHosts, "_diagnose_worker_death"),  # The deferred signal replaces the error.
         ],
         2,
         5,

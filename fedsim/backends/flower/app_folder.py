@@ -74,7 +74,7 @@ def read_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """
     values: dict[str, Any] = {}
     problems = []
-    for piece, toml in (pair for text in overrides for pair in _split_overrides(text)):
+    for piece, toml in (pair for text in overrides for pair in _split_run_config_overrides(text)):
         try:
             values.update(flatten_dict(tomllib.loads(toml)))
         except ValueError:
@@ -84,7 +84,7 @@ def read_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     return values
 
 
-def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
+def _split_run_config_overrides(text: str) -> Iterator[tuple[str, str]]:
     """Split one `--run-config` argument into single settings, and yield each as (original text, TOML text)."""
     if text.endswith(".toml"):
         try:
@@ -107,7 +107,7 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
     """
     reference = {"serverapp": app.server, "clientapp": app.client}[component]
     module = reference.partition(":")[0]
-    _prepare_import(app.folder, module.partition(".")[0])
+    _put_app_first_on_import_path(app.folder, module.partition(".")[0])
     try:
         loaded_app = load_app(reference, ScenarioError, app.folder)
         find_edited_files(
@@ -134,8 +134,10 @@ def _find_imported_app_modules(folder: Path) -> dict[str, str]:
     }
 
 
-def _prepare_import(folder: Path, package: str) -> None:
-    """Put the app's folder first on `sys.path`, and unload other modules that have the top-level name `package`.
+def _put_app_first_on_import_path(folder: Path, package: str) -> None:
+    """Make Python import `package` from a Flower app's folder, even if a package of that name is already loaded.
+
+    The folder goes first on `sys.path`, and same-named modules from elsewhere are unloaded.
 
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """

@@ -94,7 +94,7 @@ class AppGrid(FixedGrid):
     def get_node_ids(self) -> Iterable[int]:
         """Return the ids of the nodes that are available now: all nodes, unless participation is simulated."""
         with self._changed:
-            self._raise_if_stopped()
+            self._raise_if_app_stopped()
         if self.participation is not None:
             self.available_nodes = self.participation.list_available_nodes(is_poll=True).tolist()
         return super().get_node_ids()
@@ -113,7 +113,7 @@ class AppGrid(FixedGrid):
             self.participation.count_training_batch(messages)
         for message in messages:
             with self._changed:
-                self._raise_if_stopped()
+                self._raise_if_app_stopped()
                 self._count += 1
                 message.metadata.__dict__["_message_id"] = f"{self._count:x}"
                 metadata = message.metadata
@@ -152,7 +152,7 @@ class AppGrid(FixedGrid):
         As in Flower, a message that has expired gets an error reply.
         """
         with self._changed:
-            self._raise_if_stopped()
+            self._raise_if_app_stopped()
             return list(self._collect_replies(dict.fromkeys(message_ids)).values())
 
     def _collect_replies(self, keys: Iterable[str]) -> dict[str, Message]:
@@ -179,7 +179,7 @@ class AppGrid(FixedGrid):
         replies: dict[str, Message] = {}
         with self._changed:
             while True:
-                self._raise_if_stopped()
+                self._raise_if_app_stopped()
                 replies.update(self._collect_replies(key for key in keys if key not in replies))
                 # Wake up every second, because a message can expire without any notification.
                 wait_s = min(limit - time.monotonic(), 1.0)
@@ -255,7 +255,7 @@ class AppGrid(FixedGrid):
         if self._failure is not None:
             raise self._failure
 
-    def _raise_if_stopped(self) -> None:
+    def _raise_if_app_stopped(self) -> None:
         self.raise_if_host_failed()
         if self.closed:
             raise ClusterLostError("the Flower app has ended, so its ServerApp cannot send or receive more messages")

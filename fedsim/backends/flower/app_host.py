@@ -41,7 +41,7 @@ class AppHost:
         self.app: ClientApp = import_app_component(app, "clientapp")
 
     def handle(self, message: Message, context: Context, key: tuple[int, ...]) -> tuple[Message, Context | None]:
-        """Return the reply to a message and the node's new context, which is None if the app failed.
+        """Run the Flower ClientApp on one message. Return its reply and the node's new `Context` (None on failure).
 
         As in Flower, an exception in the app becomes an error reply and leaves the context unchanged. `key` seeds the
         app's random draws.
@@ -63,7 +63,7 @@ class AppHost:
         return copy_message(reply), new_context
 
     def _build_error_reply(self, message: Message, text: str, error: BaseException | None = None) -> Message:
-        """Return an error reply whose traceback starts at the first frame in the app's own code."""
+        """Return the Flower error reply for a ClientApp's exception. Its traceback starts in the app's own code."""
         if error is not None:
             frames = traceback.extract_tb(error.__traceback__)
             app_frames = [k for k, frame in enumerate(frames) if Path(frame.filename).is_relative_to(self.folder)]
@@ -90,7 +90,7 @@ class RemoteAppHost:
             self._problem = problem
 
     def report_startup(self) -> tuple[str | None, CapturedOutput]:
-        """Return the error message if the ClientApp could not be loaded (otherwise None), and its output so far."""
+        """Report whether this Ray actor could load the ClientApp: return (error message or None, captured output)."""
         return None if self._problem is None else str(self._problem), self._read_output()
 
     def handle(
@@ -106,7 +106,7 @@ class RemoteAppHost:
 
 
 class _CapturingStream(TextIOBase):
-    """A text stream that captures everything written to it."""
+    """A replacement for stdout or stderr that collects a ClientApp's output, to be printed by the main process."""
 
     encoding = "utf-8"
 

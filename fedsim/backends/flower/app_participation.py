@@ -101,7 +101,7 @@ class AppParticipation:
                 self._current.invited.add(node)
 
     def count_training_batch(self, messages: Iterable[Message]) -> None:
-        """Increase the count of rounds if a batch of messages contains a training message.
+        """Count one more round if the messages that a Flower ServerApp sends together include a training message.
 
         This count numbers the rounds of a ServerApp that has its own loop instead of `Strategy.start`.
         """
@@ -145,13 +145,15 @@ class AppParticipation:
             options = {**dict(zip(names, args, strict=False)), **kwargs}
             evaluate = options.get("evaluate_fn")
             if evaluate is not None:
-                options["evaluate_fn"] = lambda round, arrays: participation._evaluate_and_record(
+                options["evaluate_fn"] = lambda round, arrays: participation._evaluate_and_record_metrics(
                     evaluate, round, arrays
                 )
             for method in CONFIGURE_METHODS:
-                setattr(strategy, method, participation._wrap_configure(getattr(strategy, method)))
+                setattr(strategy, method, participation._wrap_configure_to_track_round(getattr(strategy, method)))
             for method, kind in AGGREGATE_METHODS.items():
-                setattr(strategy, method, participation._wrap_aggregate(getattr(strategy, method), kind))
+                setattr(
+                    strategy, method, participation._wrap_aggregate_to_record_metrics(getattr(strategy, method), kind)
+                )
             try:
                 result = start(strategy, grid, initial_arrays, **options)
             finally:
@@ -165,7 +167,7 @@ class AppParticipation:
         with patch.object(Strategy, "start", start_and_record):
             yield
 
-    def _wrap_configure(self, configure: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_configure_to_track_round(self, configure: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(configure)
         def configure_round(server_round: int, *args: Any, **kwargs: Any) -> Any:
             with self.configuring_round(server_round):
@@ -174,7 +176,7 @@ class AppParticipation:
 
         return configure_round
 
-    def _wrap_aggregate(self, aggregate: Callable[..., Any], kind: str) -> Callable[..., Any]:
+    def _wrap_aggregate_to_record_metrics(self, aggregate: Callable[..., Any], kind: str) -> Callable[..., Any]:
         @wraps(aggregate)
         def aggregate_round(server_round: int, replies: Any) -> Any:
             result = aggregate(server_round, replies)
@@ -184,7 +186,7 @@ class AppParticipation:
 
         return aggregate_round
 
-    def _evaluate_and_record(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
+    def _evaluate_and_record_metrics(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
         result = evaluate(round, arrays)
         self.record_metrics("server", result, round)
         return result

@@ -59,13 +59,13 @@ def run_app(
     ClusterLostError : a host died.
     """
     if hosts == 0:
-        return _run_in_process(app, num_nodes, seed, participation)
+        return _run_app_in_this_process(app, num_nodes, seed, participation)
     with open_ray_session(address, hosts):
         check_versions()
-        return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, participation)
+        return _run_app_on_ray(app, num_nodes, min(hosts, num_nodes), seed, participation)
 
 
-def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
+def _run_app_in_this_process(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
     host = AppHost(app, seed)
     saved_states: list[Any] = []
 
@@ -73,7 +73,7 @@ def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppPartici
         restore_generator_states(saved_states.pop())
 
     grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
-    with _run_server(app, grid, seed) as server:
+    with _running_server_app(app, grid, seed) as server:
         while server.is_alive():
             server.raise_if_stuck()
             work = grid.wait_for_message(0)
@@ -83,12 +83,12 @@ def _run_in_process(app: FlowerApp, num_nodes: int, seed: int, world: AppPartici
             if not saved_states:  # save the ServerApp's random state, which is restored once no client work remains
                 saved_states.append(get_generator_states())
             reply, new_context = host.handle(pending.message, context, (pending.node + 1, pending.sequence_number))
-            _log_failure(pending.node, reply.error.reason if new_context is None else None)
+            _log_node_failure(pending.node, reply.error.reason if new_context is None else None)
             grid.deliver_reply(pending, reply, new_context)
     return server.seconds
 
 
-def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world: AppParticipation | None) -> float:
+def _run_app_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world: AppParticipation | None) -> float:
     import ray
 
     # No restarts, because a new actor would lack the state that the app keeps in its modules.
@@ -96,16 +96,16 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
     actors: list[Any] = [actor_class.remote(app, seed) for _ in range(num_hosts)]
     try:
         for worker in actors:
-            problem, output = _wait_for_result(worker.report_startup.remote())
-            _print_output(output)
+            problem, output = _wait_for_actor_result(worker.report_startup.remote())
+            _print_actor_output(output)
             if problem is not None:
                 raise ScenarioError(problem)
         grid = AppGrid(app, num_nodes, num_hosts, participation=world)
         for number, worker in enumerate(actors):
             threading.Thread(
-                target=_forward_messages, args=(grid, number, worker), name=f"app-host-{number}", daemon=True
+                target=_forward_messages_to_actor, args=(grid, number, worker), name=f"app-host-{number}", daemon=True
             ).start()
-        with _run_server(app, grid, seed) as server:
+        with _running_server_app(app, grid, seed) as server:
             while server.is_alive():
                 server.raise_if_stuck()
                 server.wait(1.0)
@@ -115,7 +115,7 @@ def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world
             ray.kill(worker, no_restart=True)
 
 
-def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
+def _forward_messages_to_actor(grid: AppGrid, number: int, actor: Any) -> None:
     """Forward messages to one Ray actor and deliver its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:
@@ -123,15 +123,17 @@ def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
             if work is not None:
                 pending, context = work
                 seed_key = (pending.node + 1, pending.sequence_number)
-                reply, new_context, output = _wait_for_result(actor.handle.remote(pending.message, context, seed_key))
-                _print_output(output)
-                _log_failure(pending.node, reply.error.reason if new_context is None else None)
+                reply, new_context, output = _wait_for_actor_result(
+                    actor.handle.remote(pending.message, context, seed_key)
+                )
+                _print_actor_output(output)
+                _log_node_failure(pending.node, reply.error.reason if new_context is None else None)
                 grid.deliver_reply(pending, reply, new_context)
     except ClusterLostError as error:
         grid.record_failure(error)
 
 
-def _wait_for_result(reference: Any) -> Any:
+def _wait_for_actor_result(reference: Any) -> Any:
     """Return the result of a call to a Ray actor. Raise ClusterLostError if the actor has died."""
     import ray
     from ray.exceptions import RayError
@@ -144,7 +146,7 @@ def _wait_for_result(reference: Any) -> Any:
         ) from error
 
 
-def _print_output(output: CapturedOutput) -> None:
+def _print_actor_output(output: CapturedOutput) -> None:
     """Print the output captured in a Ray actor. A lock keeps the output of different actors from interleaving."""
     with _PRINT_LOCK:
         for name, texts in groupby(output, key=itemgetter(0)):
@@ -153,14 +155,14 @@ def _print_output(output: CapturedOutput) -> None:
             stream.flush()
 
 
-def _log_failure(node: int, reason: str | None) -> None:
+def _log_node_failure(node: int, reason: str | None) -> None:
     """Write a node's failure to Flower's log, as Flower's own engine does."""
     if reason is not None:
         log(ERROR, "node %d: %s", node, reason)
 
 
 class _ServerAppThread:
-    """Runs the ServerApp in a thread."""
+    """Runs a Flower app's ServerApp in a background thread, while the main thread serves its messages."""
 
     def __init__(self, app: FlowerApp, grid: AppGrid) -> None:
         self.grid = grid
@@ -221,7 +223,7 @@ class _ServerAppThread:
 
 
 @contextmanager
-def _run_server(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_ServerAppThread]:
+def _running_server_app(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_ServerAppThread]:
     """Run the ServerApp during the block, and raise its exception, if any, afterward."""
     server = _ServerAppThread(app, grid)
     with (

@@ -56,13 +56,15 @@ class ClientAppTraining:
         sources = {name: path.read_bytes() for name, path in project.list_source_files().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
-    def open(self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedApp:
+    def open(
+        self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int
+    ) -> _ClientAppTrainer:
         """Import the ClientApp and return an object that trains clients with it.
 
         Raise ScenarioError if the import fails.
         """
         app = FlowerApp(self.locate_folder(), "", self.project.client_app, self.run_config)
-        return _LoadedApp(AppHost(app, seed), self, model, data.num_clients, work)
+        return _ClientAppTrainer(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
         """Return the text that names this ClientApp as the training method in the run's log."""
@@ -90,7 +92,7 @@ class ClientAppTraining:
         return copy
 
 
-class _LoadedApp:
+class _ClientAppTrainer:
     """An imported Flower ClientApp that trains one client at a time for fedsim."""
 
     def __init__(
@@ -137,14 +139,14 @@ class _LoadedApp:
         reply_content = reply.content
         if self._legacy:
             reply_content = legacy_client.from_fit_result(reply_content, [*arrays], NUM_EXAMPLES_KEY, self._location)
-        return self._read_reply(reply_content, [*arrays], start, _serialize_state(new_context.state))
+        return self._parse_training_reply(reply_content, [*arrays], start, _serialize_client_state(new_context.state))
 
     def _create_context(self, client: int, state: bytes | None) -> Context:
         return Context(
             run_id=RUN_ID,
             node_id=FIRST_NODE_ID + client,
             node_config={"partition-id": client, "num-partitions": self._num_clients},
-            state=RecordDict() if state is None else _deserialize_state(state),
+            state=RecordDict() if state is None else _deserialize_client_state(state),
             run_config=dict(self._plan.run_config),
         )
 
@@ -159,7 +161,9 @@ class _LoadedApp:
         file, line = lines[app_lines[-1]].strip().removeprefix('File "').split('", line ')
         return f"{file}:{line.partition(',')[0]}: {text}"
 
-    def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> CustomResult:
+    def _parse_training_reply(
+        self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes
+    ) -> CustomResult:
         """Validate the ClientApp's reply, and convert it to the client's training result.
 
         `names` are the keys of the arrays that the app received.
@@ -168,7 +172,7 @@ class _LoadedApp:
         metric_records = list(content.metric_records.values())
         if len(array_records) != 1:
             raise PluginError(
-                f"{self._location}: the reply must contain exactly one ArrayRecord, got {len(array_records)}"
+                f"{self._location}: the ClientApp must return exactly one ArrayRecord, got {len(array_records)}"
             )
         metrics = {
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
@@ -176,14 +180,14 @@ class _LoadedApp:
         examples = metrics.pop(NUM_EXAMPLES_KEY, None)
         if not isinstance(examples, int | float) or not examples >= 0:
             raise PluginError(
-                f"{self._location}: the reply's metrics must include {NUM_EXAMPLES_KEY!r} >= 0, got {examples}"
+                f"{self._location}: the ClientApp's metrics must include {NUM_EXAMPLES_KEY!r} >= 0, got {examples}"
             )
         arrays = {name: array.numpy() for name, array in array_records[0].items()}
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
         if set(arrays) == {str(index) for index in range(len(arrays))} and set(arrays) != set(names):
             if len(arrays) != len(names):
                 expected = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
-                raise PluginError(f"{self._location}: the reply holds a list of {len(arrays)} arrays, but {expected}")
+                raise PluginError(f"{self._location}: the ClientApp returned {len(arrays)} arrays, but {expected}")
             arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
         trained = self._model.load_state_dict(arrays, self._location, "of the arrays in the reply,")
         delta = self._model.require_finite(trained - start[: self._model.layout.size], self._location)
@@ -192,11 +196,11 @@ class _LoadedApp:
         )
 
 
-def _serialize_state(state: RecordDict) -> bytes:
+def _serialize_client_state(state: RecordDict) -> bytes:
     # Checkpoints are compared byte by byte, and protobuf does not order maps by default.
     data: bytes = recorddict_to_proto(state).SerializeToString(deterministic=True)
     return data
 
 
-def _deserialize_state(data: bytes) -> RecordDict:
+def _deserialize_client_state(data: bytes) -> RecordDict:
     return recorddict_from_proto(ProtoRecordDict.FromString(data))

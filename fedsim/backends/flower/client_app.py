@@ -77,37 +77,40 @@ class NodeApp(ClientApp):
         index = int(str(content.config_records.pop(NODE_RECORD)["index"]))
         host = self.get_host(context)
         node = host.nodes[index]
-        _load_state(node, host, context)
+        _load_client_state(node, host, context)
         if records.ACTION_RECORD in content:
             reply = _call_node_method(node, action, records.decode_call_values(content))
         else:
             began = perf_counter()
             reply = host.handle(index, content)
             reply[TIMING_RECORD] = ConfigRecord({"seconds": perf_counter() - began})
-        for part, key in _list_persistent_parts(node):
+        for part, key in _list_client_state_containers(node):
             context.state[key] = arrays.build_array_record(**part.snapshot())
         return Message(reply, reply_to=message)
 
 
-def _load_state(node: Node, host: Host, context: Context) -> None:
+def _load_client_state(node: Node, host: Host, context: Context) -> None:
     """Load the stored updates and the state of a node's clients from Flower's `Context`."""
     if node.states is not None:
         node.states = type(node.states)()
-    for part, key in _list_persistent_parts(node):
+    for part, key in _list_client_state_containers(node):
         part.clear()
         if key in context.state:
             part.load_snapshot({name: array.numpy() for name, array in context.state.array_records[key].items()})
 
 
-def _list_persistent_parts(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
-    """Return the data that a node's clients keep between rounds, each part with its key in `Context.state`."""
+def _list_client_state_containers(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
+    """List the containers in which a node's clients keep their stored updates and other state between rounds.
+
+    Each container is paired with the key under which it is saved in Flower's `Context.state`.
+    """
     parts: list[tuple[Memory | ClientStateStore, str]] = [
-        (memory, _build_state_key(node.index, name)) for name, memory in node.memories.items()
+        (memory, _build_stored_update_key(node.index, name)) for name, memory in node.memories.items()
     ]
     return parts if node.states is None else [*parts, (node.states, f"states-{node.index}")]
 
 
-def _build_state_key(node: int, name: str) -> str:
+def _build_stored_update_key(node: int, name: str) -> str:
     return f"memory-{node}" if name == DELTA else f"memory-{node}.{name}"
 
 
@@ -131,7 +134,7 @@ class CachedHostFactory:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes
 
     def __call__(self, context: Context) -> Host:
-        """Return the `Host` of this process, which is built on the first call."""
+        """Return the object that trains clients in this process (a `Host`). It is built on the first call."""
         return _get_cached_host(self.plan, self.data, self.num_nodes)
 
 

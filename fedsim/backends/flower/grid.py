@@ -31,7 +31,7 @@ LOST_NODE_CODES = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, Er
 
 
 @dataclass
-class _Request:
+class _PendingNodeRequest:
     key: str
     node: int
     content: RecordDict
@@ -72,8 +72,8 @@ class FlowerGrid(NodeGrid):
         self.training = training
         self.check_alive = check_alive
         self.inputs = inputs
-        self._in_flight: dict[str, _Request] = {}
-        self._waiting: deque[_Request] = deque()
+        self._in_flight: dict[str, _PendingNodeRequest] = {}
+        self._waiting: deque[_PendingNodeRequest] = deque()
         self._num_partitions = num_nodes
         self._flower_ids: dict[int, int] = {}
         self._seen: set[int] = set()
@@ -105,7 +105,7 @@ class FlowerGrid(NodeGrid):
                 if not reply.has_error():
                     fields = records.decode_action(reply.content)[1]
                     self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
-                    self._check_inputs(int(fields["part"]), fields.get("files", ()))
+                    self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
                 elif reply.error.code not in LOST_NODE_CODES:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
@@ -132,7 +132,7 @@ class FlowerGrid(NodeGrid):
         if part < self._num_partitions:
             self._flower_ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
 
-    def _check_inputs(self, part: int, files: Sequence[Sequence[Any]]) -> None:
+    def _check_input_files_match(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Reject a SuperNode whose input files differ from the server's."""
         node_inputs = [HashedInput(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
         lines = describe_input_changes(self.inputs, node_inputs) if node_inputs else []
@@ -145,7 +145,7 @@ class FlowerGrid(NodeGrid):
         """Queue a batch of messages, and send those whose SuperNodes are idle."""
         for key, message in batch.items():
             kind = message.metadata.message_type
-            self._waiting.append(_Request(key, self.get_destination_node(message), message.content, kind))
+            self._waiting.append(_PendingNodeRequest(key, self.get_destination_node(message), message.content, kind))
         self._send_queued_messages()
 
     def _send_queued_messages(self) -> None:
@@ -181,7 +181,10 @@ class FlowerGrid(NodeGrid):
         return {key: content for key, (_, content) in contents.items() if key in requested}
 
     def _wait_for_replies(self) -> dict[str, tuple[int, RecordDict]]:
-        """Wait for all pending replies, and return them by key in ascending node order."""
+        """Wait for the replies to all pending requests to Flower's SuperNodes.
+
+        Return {request id: (node, reply content)}, in ascending node order.
+        """
         replies: dict[str, tuple[int, RecordDict]] = {}
         began = last_check = last_notice = time.monotonic()
         while self._in_flight or self._waiting:
@@ -198,7 +201,7 @@ class FlowerGrid(NodeGrid):
             now = time.monotonic()
             if now - last_check > CONNECTION_CHECK_S:
                 last_check = now
-                self._check_connections()
+                self._check_supernodes_connected()
             if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
                 nodes = ", ".join(str(node) for node in sorted({request.node for request in self._in_flight.values()}))
@@ -207,7 +210,7 @@ class FlowerGrid(NodeGrid):
                 time.sleep(POLL_INTERVAL_S)
         return dict(sorted(replies.items(), key=lambda item: item[1][0]))
 
-    def _check_connections(self) -> None:
+    def _check_supernodes_connected(self) -> None:
         """Check that every node with a pending reply is still connected."""
         connected = set(self.flower_grid.get_node_ids())
         for message_id, request in list(self._in_flight.items()):  # iterate over a copy, because entries are removed
@@ -215,7 +218,7 @@ class FlowerGrid(NodeGrid):
                 del self._in_flight[message_id]
                 self._handle_lost_node(request, "its SuperNode is no longer connected")
 
-    def _handle_lost_node(self, request: _Request, reason: str | None) -> None:
+    def _handle_lost_node(self, request: _PendingNodeRequest, reason: str | None) -> None:
         """Send a lost node's task to a replacement SuperNode, or raise HostLostError if the node held client state."""
         part = self._get_partition_id(request.node)
         self.has_lost_state = True
@@ -232,7 +235,7 @@ class FlowerGrid(NodeGrid):
         self._waiting.append(request)
 
     def replace_lost_hosts(self) -> None:
-        """Wait for replacements for the lost nodes, and let the other nodes finish their tasks."""
+        """Wait until new Flower SuperNodes replace the disconnected ones, and let the others finish their tasks."""
         self._waiting.clear()
         lost = [
             key
@@ -255,7 +258,7 @@ class FlowerGrid(NodeGrid):
             if method in ("save", "restore") and node_arguments[0] is not None:
                 node_arguments = (str(node_arguments[0]), *node_arguments[1:])
             content = records.encode_call_values(method, node_arguments)
-            self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
+            self._waiting.append(_PendingNodeRequest(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {node: records.decode_call_values(content)[0] for node, content in self._wait_for_replies().values()}
         self.has_lost_state = False
         return answers
@@ -265,4 +268,4 @@ class FlowerGrid(NodeGrid):
         return {"kind": "flower", "nodes": self.num_nodes, "training": self.training}
 
     def close(self) -> None:
-        """Do nothing, because Flower releases its own resources."""
+        """Do nothing, because Flower itself shuts down the processes that train the clients."""

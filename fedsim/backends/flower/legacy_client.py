@@ -29,14 +29,12 @@ def to_fit_arguments(content: RecordDict) -> RecordDict:
 
 
 def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
-    """Convert the result of a legacy client's `fit` to a reply in the format of Flower's message API.
+    """Convert the result of `fit` in Flower's older client API to a reply in Flower's message API.
 
-    The reply holds the arrays under `names`. Its metrics hold the number of examples under the key `examples`.
+    `names` gives the keys for the returned model arrays. `examples` is the metric key for the number of examples.
 
-    Raises
-    ------
-    PluginError : the client reported a failure or returned the wrong number of arrays. The message starts with
-        `where`.
+    Raise PluginError if the client reported a failure or returned the wrong number of arrays. The error message starts
+    with `where`, which identifies the app.
     """
     result = recorddict_to_fitres(content, keep_input=False)
     if result.status.code is not Code.OK:

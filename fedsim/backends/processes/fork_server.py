@@ -58,7 +58,7 @@ class ForkServer:
     def __init__(self, *preload: str, detached: bool = True) -> None:
         driver_end, child_end = socket.socketpair()
         self._process = subprocess.Popen(
-            _build_command(f"_serve({child_end.fileno()}, {[WORKER_MODULE, *preload]!r})"),
+            _build_python_command_line(f"_run_fork_server_loop({child_end.fileno()}, {[WORKER_MODULE, *preload]!r})"),
             stdin=subprocess.DEVNULL,
             pass_fds=[child_end.fileno()],
             start_new_session=detached,
@@ -135,13 +135,16 @@ class ForkServer:
         self._process.wait()
 
 
-def _build_command(call: str) -> list[str]:
-    """Return the command line for a new Python process that runs `call` in this module, with the same `sys.path`."""
+def _build_python_command_line(call: str) -> list[str]:
+    """Return the command line that starts the fork server or a worker in a new Python process.
+
+    `call` is the source text of a function call in this module. The new process gets the same `sys.path`.
+    """
     path = [str(entry) for entry in sys.path]
     return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; import {__name__} as server; server.{call}"]
 
 
-def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
+def _run_fork_server_loop(descriptor: int, preload: Sequence[str]) -> NoReturn:
     """Run the fork server's main loop: start and stop workers on request, until the control socket is closed."""
     raise_gc_threshold()
     control = socket.socket(fileno=descriptor)
@@ -161,7 +164,10 @@ def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
 
 
 def _start_worker(target: str, files: Sequence[int], control: socket.socket) -> int:
-    """Start a worker on the given connection and heartbeat socket, and return its pid."""
+    """Start a worker process from the fork server, and return its pid.
+
+    The worker receives the given sockets: one for calls from the main process, and one for heartbeats.
+    """
     if hasattr(os, "fork"):
         pid = os.fork()
         if pid == 0:
@@ -170,7 +176,9 @@ def _start_worker(target: str, files: Sequence[int], control: socket.socket) -> 
     else:
         for file in files:
             os.set_inheritable(file, True)
-        pid = os.posix_spawn(sys.executable, _build_command(f"_run_worker({target!r}, {list(files)!r})"), os.environ)
+        pid = os.posix_spawn(
+            sys.executable, _build_python_command_line(f"_run_worker({target!r}, {list(files)!r})"), os.environ
+        )
     for file in files:
         os.close(file)  # otherwise the driver would not notice the end of the worker
     return pid

@@ -65,7 +65,7 @@ class ProcessGrid(HostedGrid):
         return CollectedReplies(merge_replies(replies), self.host_seconds)
 
     def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
-        """Build one job for each worker process, with its tasks or messages in node order."""
+        """Group a round's training tasks or Flower messages into one job per worker process, sorted by node."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
             yield HostJob(host, round, keys, [contents[key] for key in keys])
@@ -76,25 +76,31 @@ class ProcessGrid(HostedGrid):
         The jobs are serialized together, so that the model is written to shared memory only once.
         """
         for job, packed in zip(
-            jobs, self.hosts.packer.write([self._build_arguments(job) for job in jobs]), strict=True
+            jobs, self.hosts.packer.write([self._build_worker_call_arguments(job) for job in jobs]), strict=True
         ):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
     def send_job(self, job: HostJob) -> Any:
-        """Send one job to its worker process again after a failure, and return a reference to wait on."""
-        return self.hosts.call(job.host, "handle_all", *self._build_arguments(job))
+        """Send a round's training work to one worker process again after a failure.
 
-    def _build_arguments(self, job: HostJob) -> tuple[Any, ...]:
-        return [(node, _decode_if_task(request)) for node, request in job.calls], self.published
+        Return a reference with which to wait for the result.
+        """
+        return self.hosts.call(job.host, "handle_all", *self._build_worker_call_arguments(job))
+
+    def _build_worker_call_arguments(self, job: HostJob) -> tuple[Any, ...]:
+        return [(node, _decode_if_training_task(request)) for node, request in job.calls], self.published
 
     def train_single_client(self, job: HostJob, call: tuple[Any, ...], client: int) -> Any:
         """Start training one client alone, to find out whether it crashes the worker process.
 
         Return a reference with which to wait for the result.
         """
-        return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_task(call[1]), client)
+        return self.hosts.call(job.host, "train_single_client", call[0], _decode_if_training_task(call[1]), client)
 
 
-def _decode_if_task(request: Any) -> Any:
-    """Return a `Task` if the request is a task encoded as Flower records. Return any other request unchanged."""
+def _decode_if_training_task(request: Any) -> Any:
+    """Decode a request to a worker into a `Task` if it is a training task encoded as Flower records.
+
+    Other requests, such as the messages of Flower's built-in strategies, are returned unchanged.
+    """
     return records.decode_task(request) if isinstance(request, RecordDict) and records.is_task(request) else request

@@ -114,10 +114,10 @@ class ProcessHosts:
         # cloudpickle can serialize classes that are defined in the user's script.
         (self._start,) = self._start_packer.write([(worker, plan, attach_sources(data))], cloudpickle.dumps)
         # Fork all hosts before waiting for any, so that they start in parallel.
-        self.processes = [self._fork(host) for host in range(len(nodes_of))]
+        self.processes = [self._fork_worker_process(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
-            self.training = self._await_ready(host)
+            self.training = self._wait_for_host_startup(host)
 
     def name(self, host: int) -> str:
         """Return the name of a worker process for log messages, such as `host-1 (nodes 1, 3)`."""
@@ -150,7 +150,7 @@ class ProcessHosts:
             try:
                 handle.receive_result(1.0)
             except (EOFError, OSError) as error:
-                raise self._diagnose_loss(host) from error
+                raise self._diagnose_worker_death(host) from error
             now = time.monotonic()
             if now - last_notice > WAIT_NOTICE_S:
                 last_notice = now
@@ -187,8 +187,8 @@ class ProcessHosts:
         # Defer signals, so that the new process is recorded and can be stopped later.
         with get_stop_signals().defer_signals():
             self._stop_host(host)
-            self.processes[host] = self._fork(host)
-        self._await_ready(host)
+            self.processes[host] = self._fork_worker_process(host)
+        self._wait_for_host_startup(host)
 
     def close(self) -> None:
         """Stop all worker processes and release their shared memory."""
@@ -200,7 +200,7 @@ class ProcessHosts:
         if self._own_fork_server is not None:  # A fork server that was passed in is closed by its creator.
             self._own_fork_server.close()
 
-    def _fork(self, host: int) -> HostProcess:
+    def _fork_worker_process(self, host: int) -> HostProcess:
         if not self._fork_server.is_alive:  # The fork server was killed, and its hosts with it.
             self._fork_server = self._own_fork_server = ForkServer()
         handle = HostProcess(*self._fork_server.fork())
@@ -216,7 +216,7 @@ class ProcessHosts:
                 handle.connection.send_bytes(pickle.dumps((number, method, arguments)))
         return handle
 
-    def _await_ready(self, host: int) -> str:
+    def _wait_for_host_startup(self, host: int) -> str:
         """Wait for a worker process to start, and return the description of its training method.
 
         Raises
@@ -240,7 +240,7 @@ class ProcessHosts:
         handle.close()
         self._fork_server.stop_worker(handle.pid)  # The fork server must reap the process, or it stays a zombie.
 
-    def _diagnose_loss(self, host: int) -> LostError:
+    def _diagnose_worker_death(self, host: int) -> LostError:
         """Return the error for a dead worker process, with the cause: out of memory, a signal or an exit code."""
         code = self._fork_server.stop_worker(self.processes[host].pid)
         kills = count_oom_kills()

@@ -33,7 +33,9 @@ class PackedValue:
     arrays: tuple[SharedArrayRef | bytes, ...]
 
     def read(self, reader: SharedMemoryReader, *, copy: bool = False) -> Any:
-        """Unpickle the value. Unless `copy` is true, its arrays are valid only until the sender writes again.
+        """Unpickle a value that another process sent through shared memory.
+
+        Unless `copy` is true, the value's arrays are valid only until the sender writes to that memory again.
 
         Raises
         ------
@@ -70,7 +72,10 @@ class SharedMemoryPacker:
         """
         pickled = [_pickle_with_buffers(value, dumps) for value in values]
         large = {
-            _locate_array(buffer): buffer for _, arrays in pickled for buffer in arrays if buffer.nbytes > INLINE_BYTES
+            _get_array_address_and_size(buffer): buffer
+            for _, arrays in pickled
+            for buffer in arrays
+            if buffer.nbytes > INLINE_BYTES
         }
         # Keep the arrays alive, so that their addresses are not reused.
         self._shared_refs, self._live_arrays = {}, list(large.values())
@@ -87,11 +92,12 @@ class SharedMemoryPacker:
 
     def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PackedValue:
         return PackedValue(
-            body, tuple(self._shared_refs.get(_locate_array(buffer)) or buffer.tobytes() for buffer in arrays)
+            body,
+            tuple(self._shared_refs.get(_get_array_address_and_size(buffer)) or buffer.tobytes() for buffer in arrays),
         )
 
     def close(self) -> None:
-        """Release the shared memory."""
+        """Release the shared memory segment through which this process sends large arrays to other processes."""
         self._shared_refs, self._live_arrays = {}, []
         if self._shared is not None:
             self._shared.close()
@@ -103,5 +109,5 @@ def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes
     return body, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
 
 
-def _locate_array(array: Bytes) -> BufferKey:
+def _get_array_address_and_size(array: Bytes) -> BufferKey:
     return array.__array_interface__["data"][0], array.nbytes

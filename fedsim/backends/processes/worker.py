@@ -37,7 +37,7 @@ RETAINED_GOSSIP_PHASES = 2
 
 
 class Worker:
-    """The object in a worker process whose public methods the main process calls by name."""
+    """Trains clients inside a worker process. The main process calls its public methods remotely, by name."""
 
     host_type: ClassVar[Callable[..., Host | GossipHost]] = staticmethod(create_host)
 
@@ -46,7 +46,7 @@ class Worker:
         self._published: deque[SharedMemoryPacker] = deque()
 
     def report_startup(self) -> str:
-        """Confirm that the worker has started, by returning the description of its training method."""
+        """Confirm to the main process that this worker has started. Return a description of how it trains clients."""
         return self.host.trainer.describe()
 
     def get_gpu_name(self) -> str:
@@ -91,7 +91,7 @@ class Worker:
 
 def serve(connection: Connection, heartbeat_fd: int) -> None:
     """Run a worker process: execute the calls that arrive on `connection` until the main process closes it."""
-    _end_with_parent()
+    _exit_when_parent_process_exits()
     # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
     threading.Thread(target=_send_heartbeats, args=(heartbeat_fd,), daemon=True).start()
     packer, reader = SharedMemoryPacker(), SharedMemoryReader()
@@ -124,7 +124,10 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
 
 
 def _make_error_picklable(error: BaseException) -> Any:
-    """Return a fedsim error unchanged, and any other error as text with the end of its traceback."""
+    """Prepare a worker's exception for sending to the main process.
+
+    A fedsim error is returned unchanged. Any other error becomes text with the end of its traceback.
+    """
     error = gpu.explain_gpu_error(error) or error
     if isinstance(error, FedsimError):
         return error
@@ -143,7 +146,7 @@ def _send_heartbeats(heartbeat_fd: int) -> None:
         time.sleep(HEARTBEAT_S)
 
 
-def _end_with_parent() -> None:
+def _exit_when_parent_process_exits() -> None:
     """Ask the kernel to kill this process when its parent ends (Linux only)."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

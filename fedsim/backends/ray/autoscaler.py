@@ -26,7 +26,9 @@ UNMANAGED_NODE_TYPE = re.compile(r"node_[0-9a-f]+")
 
 
 class AutoscalerStatus(NamedTuple):
-    """A status report of Ray's autoscaler.
+    """A status report of Ray's autoscaler, which adds machines to a cluster.
+
+    `version` changes with every new report. `launching` is true while machines are starting.
 
     `version` changes with every update; `launching` means machines are starting.
     """
@@ -65,21 +67,23 @@ def read_autoscaler_status() -> AutoscalerStatus | None:
     try:
         version_1 = client.internal_kv_get(ray_constants.DEBUG_AUTOSCALING_STATUS.encode(), None, timeout=TIMEOUT_S)
         if version_1:
-            return _read_v1_status(json.loads(version_1))
+            return _read_autoscaler_v1_status(json.loads(version_1))
         messages: Any = autoscaler_pb2
-        return _read_v2_status(messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S)))
+        return _read_autoscaler_v2_status(
+            messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S))
+        )
     except RayError:
         return None
 
 
-def _read_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
+def _read_autoscaler_v1_status(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     report = status.get("autoscaler_report") or {}
     if all(UNMANAGED_NODE_TYPE.fullmatch(kind) for kind in report.get("active_nodes", ())):
         return None
     return AutoscalerStatus(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
 
 
-def _read_v2_status(reply: Any) -> AutoscalerStatus | None:
+def _read_autoscaler_v2_status(reply: Any) -> AutoscalerStatus | None:
     if not any(node.instance_id for node in reply.cluster_resource_state.node_states):
         return None
     state = reply.autoscaling_state

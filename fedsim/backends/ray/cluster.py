@@ -51,7 +51,7 @@ def check_reachable(address: str) -> None:
 
 
 def list_live_machines() -> dict[str, dict[str, Any]]:
-    """Return Ray's description of each live machine, by node ID."""
+    """Return Ray's description of each running machine in the cluster, by Ray node id."""
     import ray
 
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
@@ -87,7 +87,7 @@ class ClusterLossDetector:
 
         ended = list_dead_services()
         if ended:
-            raise self._build_loss_error(f"its {' and '.join(ended)} on this machine ended")
+            raise self._build_cluster_lost_error(f"its {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
         if not thoroughly and now - self._checked < CHECK_INTERVAL_S:
             return
@@ -97,11 +97,11 @@ class ClusterLossDetector:
         try:
             socket.create_connection((address, int(port)), 5.0).close()
         except OSError as error:
-            raise self._build_loss_error(f"nothing answers at {address}:{port} ({error})") from error
+            raise self._build_cluster_lost_error(f"nothing answers at {address}:{port} ({error})") from error
         if thoroughly and context.get_node_id() not in list_live_machines():
-            raise self._build_loss_error("Ray on this machine has ended")
+            raise self._build_cluster_lost_error("Ray on this machine has ended")
 
-    def _build_loss_error(self, reason: str) -> ClusterLostError:
+    def _build_cluster_lost_error(self, reason: str) -> ClusterLostError:
         return ClusterLostError(f"the Ray cluster is lost: {reason}; {self._advice}")
 
 
@@ -145,7 +145,7 @@ def count_hosts(
     base_needs = {"CPU": 1.0, "GPU": gpus_per_host}
     needed = {**base_needs, **resources}
     others = [{**base_needs, **host_class.resources} for host_class in classes for _ in range(host_class.hosts)]
-    fits, shortage = _count_fitting_hosts(needed, others)
+    fits, shortage = _count_hosts_that_fit_cluster(needed, others)
     if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
         return min(fits, num_nodes)
     began = reported = time.monotonic()
@@ -154,7 +154,7 @@ def count_hosts(
         while True:
             # The status is read first, so that a machine that has just left the pending list is counted below.
             finished = not grow or growth.has_finished()
-            fits, shortage = _count_fitting_hosts(needed, others)
+            fits, shortage = _count_hosts_that_fit_cluster(needed, others)
             now = time.monotonic()
             timed_out = now - began >= capacity_timeout_s
             if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
@@ -170,8 +170,13 @@ def count_hosts(
             time.sleep(POLL_S)
 
 
-def _count_fitting_hosts(needed: Mapping[str, float], others: Sequence[Mapping[str, float]]) -> tuple[int, str]:
-    """Return how many Ray actors fit on the cluster in addition to `others`, and describe the limiting resource."""
+def _count_hosts_that_fit_cluster(
+    needed: Mapping[str, float], others: Sequence[Mapping[str, float]]
+) -> tuple[int, str]:
+    """Return how many more Ray actors fit on the cluster, and a description of the resource that limits them.
+
+    `needed` gives the resources of one such actor, and `others` those of the run's other actors.
+    """
     import ray
 
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources

@@ -25,13 +25,14 @@ class _HostActor(HostActor):
     def handle_all(
         self, calls: Sequence[NodeCall], num_large: int, *attachments: Any
     ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, SharedRecordRef]]]:
-        """Run the tasks or Flower messages of one round in this Ray actor.
+        """Run the training tasks or Flower messages of one round in this Ray actor.
 
-        `attachments` holds `num_large` large records, then the gossip models published in the previous phase. They are
-        separate arguments because Ray resolves only top-level references.
+        The first `num_large` items of `attachments` are large array records, such as the model. The other items are the
+        neighbors' models for gossip. They are separate arguments because Ray resolves only top-level references.
 
-        Returns the replies, the seconds taken, a reference to this actor's published models (in a list, so that Ray
-        does not send them to the main process), and the location of the replies' large records.
+        Return the replies, the seconds taken, a reference to this actor's models for gossip, and the shared memory
+        locations of the replies' large arrays. The reference is inside a list, so that Ray does not send the models to
+        the main process.
         """
         requests = [transport.unpack_call(call, attachments, self.reader) for call in calls]
         are_tasks = all(records.is_task(content) for _, content in requests)
@@ -91,14 +92,14 @@ class RayGrid(HostedGrid):
         return jobs
 
     def send_job(self, job: HostJob) -> Any:
-        """Send a job to its Ray actor, and return the object reference of the result."""
-        large = self._build_arguments(job)
+        """Send one round's training work to its Ray actor, and return the Ray object reference of the result."""
+        large = self._build_actor_call_arguments(job)
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
-    def _collect(self, job: HostJob) -> Any:
+    def _wait_for_job_result(self, job: HostJob) -> Any:
         """Wait for an actor's result. Raise HostLostError if it needs gossip models from an actor that was lost."""
         try:
-            return super()._collect(job)
+            return super()._wait_for_job_result(job)
         except ClusterLostError as failure:
             cause = failure.__cause__
             if self.published and isinstance(cause, RayTaskError) and isinstance(cause.cause, ObjectLostError):
@@ -112,9 +113,9 @@ class RayGrid(HostedGrid):
 
         Return a reference with which to wait for the result.
         """
-        return self.hosts.call(job.host, "train_single_client", call, client, *self._build_arguments(job))
+        return self.hosts.call(job.host, "train_single_client", call, client, *self._build_actor_call_arguments(job))
 
-    def _build_arguments(self, job: HostJob) -> list[Any]:
+    def _build_actor_call_arguments(self, job: HostJob) -> list[Any]:
         assert isinstance(job, RayJob)
         return [large.get_reference(job.host in self.hosts.local_hosts) for large in job.large_records]
 

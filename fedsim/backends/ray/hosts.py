@@ -65,7 +65,10 @@ class HostActor:
             self._failure = error
 
     def report_startup(self) -> tuple[str, int, str, int]:
-        """Return this actor's training method, process id, Ray node id and free RAM, or raise its startup error."""
+        """Confirm that this Ray actor has started, or raise the error that stopped it.
+
+        Return the description of its local training method, its process id, its Ray node id and the free RAM.
+        """
         if self._failure is not None:
             raise self._failure
         return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
@@ -160,7 +163,7 @@ class RayHosts:
         self.actors = [self._start_actor(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
-            self.training = self._await_ready(host)
+            self.training = self._wait_for_host_startup(host)
 
     def name(self, host: int) -> str:
         """Return the name of a Ray actor for log messages, such as `host-1 (nodes 1, 3)`."""
@@ -207,11 +210,11 @@ class RayHosts:
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
-                raise _unwrap_error(error, self.name(host)) from error
+                raise _unwrap_actor_error(error, self.name(host)) from error
             except RayError as error:
                 # A lost cluster looks like a lost host, but then the host cannot be replaced.
                 self._cluster.check(thoroughly=True)
-                raise self._build_loss_error(host, error) from error
+                raise self._build_dead_actor_error(host, error) from error
             except OSError as error:
                 raise self._build_connection_error(error) from error
             now = time.monotonic()
@@ -229,7 +232,10 @@ class RayHosts:
                 )
 
     def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Wait for the result of a call to a Ray actor. It needs no copy, because later calls cannot overwrite it."""
+        """Wait for the result of a call to a Ray actor, and return it.
+
+        Unlike the version for worker processes, this makes no copy, because later calls cannot overwrite a Ray result.
+        """
         return self.wait(reference, host, doing)
 
     def _build_connection_error(self, error: OSError) -> ClusterLostError:
@@ -244,7 +250,7 @@ class RayHosts:
         """Kill a Ray actor and start a new one without client state."""
         self._stop_host(host)
         self.actors[host] = self._start_actor(host)
-        self._await_ready(host)
+        self._wait_for_host_startup(host)
 
     def close(self) -> None:
         """Kill all Ray actors of the run. If the local Ray session has died, its cleanup kills them instead."""
@@ -257,7 +263,7 @@ class RayHosts:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start_actor(self, host: int) -> Any:
-        self._departed_before[host] = _count_departed_machines()
+        self._departed_before[host] = _count_machines_that_left()
         actor_class = self._actor_class.options(resources=dict(self.resources[host]))
         return actor_class.remote(self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host))
 
@@ -265,7 +271,7 @@ class RayHosts:
         needs = {**self._base_resources, **self.resources[host]}
         return ", ".join(f"{amount:g} {name}" for name, amount in needs.items() if amount)
 
-    def _await_ready(self, host: int) -> str:
+    def _wait_for_host_startup(self, host: int) -> str:
         """Wait until a Ray actor (host) has started, and return the description of its training method.
 
         If a machine leaves the cluster and takes the starting host with it, the host is started again elsewhere.
@@ -283,19 +289,19 @@ class RayHosts:
                 self._pid_and_node_id[host] = (process, node)
                 # The first host on a machine measures before the others have allocated anything.
                 self._free_ram[node] = max(free, self._free_ram.get(node, 0))
-                self._check_software(host, node)
-                self._check_shared_memory(host, node)
+                self._check_software_versions(host, node)
+                self._check_shared_memory_access(host, node)
                 return str(training)
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
-                raise _unwrap_error(error, self.name(host)) from error
+                raise _unwrap_actor_error(error, self.name(host)) from error
             except RayError as error:
                 self._cluster.check(thoroughly=True)
-                lost = self._build_loss_error(host, error)
+                lost = self._build_dead_actor_error(host, error)
                 if lost.kind == "out-of-memory":
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
-                if _count_departed_machines() > self._departed_before[host]:
+                if _count_machines_that_left() > self._departed_before[host]:
                     self._stop_host(host)
                     self.actors[host] = self._start_actor(host)
                 elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
@@ -318,7 +324,7 @@ class RayHosts:
                 last_notice = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
 
-    def _check_shared_memory(self, host: int, node: str) -> None:
+    def _check_shared_memory_access(self, host: int, node: str) -> None:
         """Test whether a Ray actor can read the main process's shared memory, and record the result."""
         if node != ray.get_runtime_context().get_node_id() or not has_shared_memory():
             return
@@ -328,7 +334,7 @@ class RayHosts:
         if ray.get(self.actors[host].reads_shared_memory.remote(shared_ref, expected), timeout=FIRST_CALL_TIMEOUT_S):
             self.local_hosts.add(host)
 
-    def _check_software(self, host: int, node: str) -> None:
+    def _check_software_versions(self, host: int, node: str) -> None:
         """Check the software versions of a machine that joined the cluster after the run began."""
         if node not in self._versions.passed:
             versions = ray.get(
@@ -355,7 +361,7 @@ class RayHosts:
             process
         )
 
-    def _build_loss_error(self, host: int, error: RayError) -> LostError:
+    def _build_dead_actor_error(self, host: int, error: RayError) -> LostError:
         """Return the error for a Ray actor that has died. It distinguishes running out of memory from other causes."""
         reason = " ".join(str(error).split())
         kills = count_oom_kills()
@@ -399,7 +405,7 @@ def _find_node_address(node: str) -> str:
     )
 
 
-def _count_departed_machines() -> int:
+def _count_machines_that_left() -> int:
     return sum(not machine["Alive"] for machine in _list_ray_nodes())
 
 
@@ -410,7 +416,7 @@ def _kill_ray_process(process: int) -> None:
 
 
 def _describe_free_resources() -> str:
-    """Describe the cluster's free CPUs and GPUs."""
+    """Describe the Ray cluster's free CPUs and GPUs, for a message about waiting for resources."""
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
     available_resources: Callable[[], dict[str, float]] = ray.available_resources
     total, free = cluster_resources(), available_resources()
@@ -418,7 +424,7 @@ def _describe_free_resources() -> str:
     return f"and {' and '.join(parts)} are free" if parts else "and the cluster has no CPU or GPU"
 
 
-def _unwrap_error(error: RayTaskError, where: str) -> FedsimError:
+def _unwrap_actor_error(error: RayTaskError, where: str) -> FedsimError:
     """Return the exception that was raised inside a Ray actor, converted to a `FedsimError` if necessary."""
     cause = gpu.explain_gpu_error(error.cause) or error.cause
     return cause if isinstance(cause, FedsimError) else ClusterLostError(f"{where} failed: {cause!r}")

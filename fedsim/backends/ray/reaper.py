@@ -32,14 +32,14 @@ def find_session_processes(folder: str) -> Iterator[int]:
         yield from _find_processes_with_psutil(folder)
     for entry in PROC.glob("[0-9]*"):
         try:
-            if int(entry.name) != os.getpid() and _belongs_to_session(entry, folder):
+            if int(entry.name) != os.getpid() and _is_process_in_ray_session(entry, folder):
                 yield int(entry.name)
         except OSError:  # the process has just ended, or belongs to another user
             continue
 
 
 def _find_processes_with_psutil(folder: str) -> Iterator[int]:
-    """Yield the Ray processes of the session by using psutil, on systems without /proc."""
+    """Yield the processes of a local Ray session, for cleanup. This uses psutil, for systems without /proc."""
     import psutil
 
     for process in psutil.process_iter():
@@ -52,15 +52,17 @@ def _find_processes_with_psutil(folder: str) -> Iterator[int]:
             continue
 
 
-def _belongs_to_session(process: Path, folder: str) -> bool:
+def _is_process_in_ray_session(process: Path, folder: str) -> bool:
     command = (process / "cmdline").read_bytes()
     marked = f"{SESSION_VARIABLE}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
     if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"
         return False
-    return b"ray" in command and (marked or (command.startswith(b"ray::") and _has_open_file_in(folder, process)))
+    return b"ray" in command and (
+        marked or (command.startswith(b"ray::") and _process_has_file_open_in_folder(folder, process))
+    )
 
 
-def _has_open_file_in(folder: str, process: Path) -> bool:
+def _process_has_file_open_in_folder(folder: str, process: Path) -> bool:
     return any(os.readlink(file).startswith(f"{folder}/") for file in (process / "fd").iterdir())
 
 

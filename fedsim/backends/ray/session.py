@@ -69,7 +69,7 @@ class RaySession:
 
     @property
     def log_location(self) -> str:
-        """The location of Ray's own logs."""
+        """The location of the log files that Ray writes for this session."""
         return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
 
 
@@ -123,7 +123,7 @@ def open_ray_session(
     import ray
 
     folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_temporary_root())) if address == "local" else None
-    reaper_process = None if folder is None else _start_reaper(folder)
+    reaper_process = None if folder is None else _start_cleanup_process(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
         options |= {**build_local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
@@ -136,7 +136,7 @@ def open_ray_session(
             warnings.catch_warnings(),
         ):  # a half-started session could not be shut down
             warnings.simplefilter("ignore")  # Ray's warnings about its future versions
-            _mute_worker_reports()
+            _mute_lost_worker_warnings()
             if folder is None:
                 ray.init(address=address, **options)
             else:
@@ -284,14 +284,14 @@ def _reserve_port() -> int:
         return int(server.getsockname()[1])
 
 
-def _mute_worker_reports() -> None:
+def _mute_lost_worker_warnings() -> None:
     """Send Ray's long reports about lost workers to the debug log, because fedsim prints its own short message."""
     from ray._private import worker
 
     worker.print_to_stdstream = lambda data, ignore_prefix: ray_output.debug("%s", data["lines"])
 
 
-def _start_reaper(folder: Path) -> subprocess.Popen[bytes]:
+def _start_cleanup_process(folder: Path) -> subprocess.Popen[bytes]:
     """Start a process that kills the Ray session's processes and removes its folder, even if fedsim is killed."""
     os.environ[SESSION_VARIABLE] = str(folder)
     # -S starts faster, but outside Linux the reaper needs psutil from site-packages.

@@ -72,7 +72,7 @@ def build_ray_job(
         node, content = share[key]
         small_records, detached = RecordDict(), {}
         for name, record in content.items():
-            if not _is_large_record(record):
+            if not _is_large_array_record(record):
                 small_records[name] = record
                 continue
             if id(record) not in positions:  # a record that several messages share is sent once
@@ -86,25 +86,30 @@ def build_ray_job(
 def unpack_call(
     call: NodeCall, attachments: Sequence[ArrayRecord | SharedRecordRef], reader: SharedMemoryReader
 ) -> tuple[int, RecordDict]:
-    """Rebuild a message whose large arrays were sent separately. Return its destination node and its content."""
+    """Rebuild a Flower message in a Ray actor, by putting back the large arrays that were sent separately.
+
+    Return the message's destination node and its content.
+    """
     node, content, detached = call
     for name, position in detached.items():
-        content[name] = _read_record(attachments[position], reader)
+        content[name] = _read_shared_array_record(attachments[position], reader)
     return node, content
 
 
 def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> None:
-    """Write a round's large records, such as the model, to shared memory for the Ray actors on this machine."""
+    """Write a round's large arrays, such as the model, to shared memory for the Ray actors on this machine."""
     records = list(large)
-    for record, shared_refs in zip(records, _write_records(shared, [record.record for record in records]), strict=True):
+    for record, shared_refs in zip(
+        records, _write_arrays_to_shared_memory(shared, [record.record for record in records]), strict=True
+    ):
         record.shared_ref = shared_refs
 
 
 def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
     """Move the large arrays out of a Ray actor's replies into shared memory, and return their locations."""
-    names = [[name for name, record in content.items() if _is_large_record(record)] for content in contents]
+    names = [[name for name, record in content.items() if _is_large_array_record(record)] for content in contents]
     removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
-    shared_refs = iter(_write_records(shared, removed) if removed else [])
+    shared_refs = iter(_write_arrays_to_shared_memory(shared, removed) if removed else [])
     return [{name: next(shared_refs) for name in large_names} for large_names in names]
 
 
@@ -117,21 +122,21 @@ def attach_large_records(
     """
     for content, locations in zip(contents, shared_refs, strict=True):
         for name, record in locations.items():
-            content[name] = _read_record(record, reader)
+            content[name] = _read_shared_array_record(record, reader)
 
 
-def _read_record(record: ArrayRecord | SharedRecordRef, reader: SharedMemoryReader) -> ArrayRecord:
+def _read_shared_array_record(record: ArrayRecord | SharedRecordRef, reader: SharedMemoryReader) -> ArrayRecord:
     if isinstance(record, ArrayRecord):
         return record
     return arrays.build_array_record(**{name: reader.read(shared_refs) for name, shared_refs in record.items()})
 
 
-def _write_records(shared: SharedMemory, records: Sequence[Any]) -> list[SharedRecordRef]:
+def _write_arrays_to_shared_memory(shared: SharedMemory, records: Sequence[Any]) -> list[SharedRecordRef]:
     locations = iter(shared.write([array.numpy() for record in records for array in record.values()]))
     return [{name: next(locations) for name in record} for record in records]
 
 
-def _is_large_record(record: Any) -> TypeGuard[ArrayRecord]:
+def _is_large_array_record(record: Any) -> TypeGuard[ArrayRecord]:
     if not isinstance(record, ArrayRecord):
         return False
     return sum(a.numpy().nbytes if isinstance(a, ArrayView) else len(a.data) for a in record.values()) > INLINE_BYTES

@@ -48,15 +48,15 @@ class VersionCheck:
         """
         for name, version in self.driver.items():
             if versions[name].partition("+")[0] != version.partition("+")[0]:
-                raise _build_mismatch_error(address, name, versions[name], "the driver", version)
+                raise _build_version_mismatch_error(address, name, versions[name], "the driver", version)
         self.first = self.first or (address, versions)
         for name, version in self.first[1].items():
             if versions[name] != version:
-                raise _build_mismatch_error(address, name, versions[name], f"machine {self.first[0]}", version)
+                raise _build_version_mismatch_error(address, name, versions[name], f"machine {self.first[0]}", version)
         self.passed.add(node_id)
 
 
-def _build_mismatch_error(address: str, name: str, version: str, other: str, expected: str) -> ClusterLostError:
+def _build_version_mismatch_error(address: str, name: str, version: str, other: str, expected: str) -> ClusterLostError:
     return ClusterLostError(
         f"the cluster's machine {address} has {name} {version}, but {other} has {expected}; "
         "use the same image or environment on every machine"
@@ -86,7 +86,7 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     if driver_node in addresses:
         versions.check(driver_node, addresses.pop(driver_node), versions.driver)
     # The task reserves no CPU, because other jobs may be using all of them.
-    task = ray.remote(num_cpus=0, max_retries=0)(_copy_for_pickling(read_installed_versions))
+    task = ray.remote(num_cpus=0, max_retries=0)(_copy_function_for_pickling(read_installed_versions))
     answers = {
         node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
         for node_id in addresses
@@ -136,7 +136,7 @@ def read_installed_versions(packages: Mapping[str, str], own_package: str = "fed
     return versions
 
 
-def _copy_for_pickling(function: Callable[..., Any]) -> Callable[..., Any]:
+def _copy_function_for_pickling(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a copy of a function that is pickled with its code instead of its import path."""
     assert isinstance(function, FunctionType)
     copy = FunctionType(function.__code__, {"__name__": "__main__"}, function.__name__, function.__defaults__)

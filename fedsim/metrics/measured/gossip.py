@@ -8,7 +8,7 @@ PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")
 
 
-def _define_accuracy_statistic(suffix: str, statistic: str) -> Metric:
+def _define_client_accuracy_metric(suffix: str, statistic: str) -> Metric:
     meaning = f"{statistic} of the test accuracies of the clients' own models"
     title = f"test accuracy, {statistic} over nodes"
     if suffix == "std":
@@ -16,7 +16,7 @@ def _define_accuracy_statistic(suffix: str, statistic: str) -> Metric:
     return Metric(f"node_accuracy_{suffix}", "1", meaning, "higher", NODES, most=1, title=title)
 
 
-def _define_weight_variance(name: str, moment: str) -> Metric:
+def _define_parameter_variance_metric(name: str, moment: str) -> Metric:
     meaning = f"variance of the weights in each tensor {moment}, averaged over clients"
     return define_tagged_metric(name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}")
 
@@ -29,13 +29,13 @@ METRICS = (
         "lower",
         PEERS,
     ),
-    _define_accuracy_statistic("mean", "mean"),
-    _define_accuracy_statistic("std", "standard deviation"),
-    _define_accuracy_statistic("min", "minimum"),
-    _define_accuracy_statistic("q10", "tenth percentile"),
-    _define_accuracy_statistic("median", "median"),
-    _define_accuracy_statistic("q90", "ninetieth percentile"),
-    _define_accuracy_statistic("max", "maximum"),
+    _define_client_accuracy_metric("mean", "mean"),
+    _define_client_accuracy_metric("std", "standard deviation"),
+    _define_client_accuracy_metric("min", "minimum"),
+    _define_client_accuracy_metric("q10", "tenth percentile"),
+    _define_client_accuracy_metric("median", "median"),
+    _define_client_accuracy_metric("q90", "ninetieth percentile"),
+    _define_client_accuracy_metric("max", "maximum"),
     Metric(
         "node_loss_mean",
         "1",
@@ -52,9 +52,9 @@ METRICS = (
         when=PEERS,
         signed=True,
     ),
-    _define_weight_variance("variance_before", "before training"),
-    _define_weight_variance("variance_trained", "after training"),
-    _define_weight_variance("variance_merged", "after merging"),
+    _define_parameter_variance_metric("variance_before", "before training"),
+    _define_parameter_variance_metric("variance_trained", "after training"),
+    _define_parameter_variance_metric("variance_merged", "after merging"),
     define_tagged_metric(
         "correction_factor",
         "1",

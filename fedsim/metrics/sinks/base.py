@@ -36,7 +36,10 @@ class Sink(ABC):
         """Write a batch of one or more events of the run to this sink's destination."""
 
     def tick(self) -> None:  # noqa: B027 - optional for subclasses
-        """Do deferred work, such as retries. fedsim calls this after each batch, and about once a second when idle."""
+        """Let the sink do periodic work, such as retrying a failed write of metrics.
+
+        fedsim calls this after each batch of events, and about once a second while no events arrive.
+        """
 
     def close(self) -> None:  # noqa: B027
         """Release the sink's files and connections. fedsim calls this once, after the run's last event."""

@@ -63,7 +63,7 @@ class ConsoleSink(Sink):
                     self._start = event
                     self._print_line(format_header(event), "bold")
                 case RoundDone():
-                    self._handle_round(event)
+                    self._handle_round_done(event)
                 case Evaluated():
                     self._handle_evaluation(event)
                 case Notice():
@@ -73,7 +73,7 @@ class ConsoleSink(Sink):
                     self._trained.clear()
                     self._printed = (min(self._printed[0], event.round), float("-inf"))
                 case RunEnded():
-                    self._handle_end(event)
+                    self._handle_run_end(event)
         if self._is_terminal and self._round_times:
             self._show_progress()
 
@@ -81,29 +81,29 @@ class ConsoleSink(Sink):
         """Erase the progress line from the terminal."""
         self._erase_progress()
 
-    def _handle_round(self, event: RoundDone) -> None:
+    def _handle_round_done(self, event: RoundDone) -> None:
         self._trained[event.round] = self._latest = event.values
         while len(self._trained) > MAX_PENDING_ROUNDS:
             del self._trained[next(iter(self._trained))]
         self._round_times = [*self._round_times[:1], (event.round, event.wall_time)]
         if not self._is_terminal and event.wall_time - self._printed[1] >= 1.0:
-            self._print_round(event, event.values)
+            self._print_round_metrics(event, event.values)
 
     def _handle_evaluation(self, event: Evaluated) -> None:
         self._evaluated = event.values
         trained = self._trained.get(event.round, {})
         self._trained = {round: values for round, values in self._trained.items() if round > event.round}
         if not self._is_terminal:
-            self._print_round(event, {**trained, **event.values})
+            self._print_round_metrics(event, {**trained, **event.values})
 
-    def _print_round(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
-        """Print the values of one round on a permanent line."""
-        line = "  ".join(self._build_progress_parts(event.round, values).values())
+    def _print_round_metrics(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
+        """Print the metrics of one round on a line of their own, which the progress line does not overwrite."""
+        line = "  ".join(self._build_progress_line_fields(event.round, values).values())
         self._console.print(line.rstrip(), soft_wrap=True, highlight=False, markup=False)
         self._printed = (event.round, event.wall_time)
 
-    def _build_progress_parts(self, round: int, values: Mapping[str, float]) -> dict[str, str]:
-        """Return the pieces of the progress line by name, in the order in which they are shown."""
+    def _build_progress_line_fields(self, round: int, values: Mapping[str, float]) -> dict[str, str]:
+        """Return the text fields of the terminal's progress line (round, loss, ETA, ...) by name, in display order."""
         rounds = self._start.rounds if self._start else round
         clients = self._start.num_clients if self._start else 1
         parts = {"round": f"round {round:>{len(str(rounds))}}/{rounds}"}
@@ -130,7 +130,7 @@ class ConsoleSink(Sink):
 
     def _show_progress(self) -> None:
         latest = self._round_times[-1][0]
-        parts = self._build_progress_parts(latest, {**self._latest, **self._evaluated})
+        parts = self._build_progress_line_fields(latest, {**self._latest, **self._evaluated})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         shown: list[str] = []
         for name in PROGRESS_PRIORITY:
@@ -160,7 +160,7 @@ class ConsoleSink(Sink):
         if self._client_notices == MAX_CLIENT_NOTICES and event.client is not None:
             self._print_line("further notices about clients are saved in the store but not printed", "yellow")
 
-    def _handle_end(self, event: RunEnded) -> None:
+    def _handle_run_end(self, event: RunEnded) -> None:
         # A resume that stopped before the previously completed round restores the previous result.
         planned = self._start.rounds if self._start else 0
         restored = event.status == "completed" and event.summary.get("rounds", planned) < planned
@@ -188,21 +188,24 @@ def format_header(event: RunStarted) -> str:
 def format_result(
     start: RunStarted | None, end: RunEnded, num_notices: int = 0, latest: Mapping[str, float] | None = None
 ) -> list[str]:
-    """Return the final lines of a run: status, final metrics and output paths. `latest` is the last round's metrics."""
+    """Return the lines that are printed when a run ends: its status, final metrics and output paths.
+
+    `latest` holds the last round's metrics.
+    """
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
-    final = _select_numbers(end.summary.get("final", {}))
+    final = _select_numeric_metrics(end.summary.get("final", {}))
     incomplete = (end.summary.get("judged") or {}).get("global_model") == "incomplete"
     detail = _DETAIL_IF_PRIVATE if incomplete else _DETAIL
     table = {get_display_name(name): f"{value:.6g}" for name, value in final.items() if not detail.fullmatch(name)}
-    totals = _select_numbers(latest)
+    totals = _select_numeric_metrics(latest)
     table |= {
         get_display_name(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals
     }
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"
-    timing = _select_numbers(end.summary.get("timing", {}))
+    timing = _select_numeric_metrics(end.summary.get("timing", {}))
     if "round_s_median" in timing:
         table["round time, median"] = f"{timing['round_s_median'] * 1000:.3g} ms"
     if "client_updates_per_s" in timing:
@@ -239,7 +242,7 @@ def _shorten_path(path: str) -> str:
     return os.path.relpath(path) if os.path.isabs(path) and Path(path).is_relative_to(Path.cwd()) else path
 
 
-def _select_numbers(values: Any) -> dict[str, float]:
+def _select_numeric_metrics(values: Any) -> dict[str, float]:
     items = values.items() if isinstance(values, Mapping) else ()
     return {name: value for name, value in items if isinstance(value, int | float) and name != "round"}
 

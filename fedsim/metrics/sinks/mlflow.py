@@ -64,7 +64,7 @@ class Mlflow:
 
 
 class MlflowSink(Sink):
-    """Logs each metric with the round as its step. A tagged metric `name.tag` is logged as `name/tag`.
+    """Logs a run's metrics to MLflow, with the round as the step. A metric `name.tag` is logged as `name/tag`.
 
     While MLflow is unavailable, the values wait in memory and are sent later.
     """
@@ -84,14 +84,14 @@ class MlflowSink(Sink):
         self._retry_at = 0.0
 
     def connect(self) -> None:
-        """Open the tracking store and find or create the experiment. Raises ScenarioError if that fails."""
+        """Connect to MLflow and find or create the MLflow experiment. Raise ScenarioError if that fails."""
         import mlflow
 
         uri = self._tracking or mlflow.get_tracking_uri()
         if uri.startswith(("http://", "https://")):
             check_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
-            with _prepare_database(uri):
+            with _create_sqlite_database_if_new(uri):
                 client = mlflow.MlflowClient(tracking_uri=uri)
                 self._experiment_id = _find_or_create_experiment(client, self._experiment)
         except Exception as error:  # MLflow passes on the errors of every database driver
@@ -163,7 +163,10 @@ class MlflowSink(Sink):
         self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
 
     def _log_batch(self, kind: str, batch: Sequence[Any]) -> None:
-        """Log parameters or metrics. If MLflow rejects the batch, send each key alone and skip invalid keys."""
+        """Send a batch of parameters or metrics to MLflow.
+
+        If MLflow rejects the batch, send each key on its own and skip the invalid keys.
+        """
         from mlflow.exceptions import MlflowException
 
         batch = [item for item in batch if (kind, item.key) not in self._rejected]
@@ -183,7 +186,10 @@ class MlflowSink(Sink):
             log.warning("MLflow rejects %r, so it is not logged there: %s", batch[0].key, _get_first_error_line(error))
 
     def _sanitize_key(self, name: str) -> str:
-        """Return a name with `_` for each character that MLflow forbids. Different names get different keys."""
+        """Return the MLflow key for a metric or parameter name, with `_` for each character that MLflow forbids.
+
+        Different names get different keys.
+        """
         if name not in self._keys:
             key = re.sub(r"[^/\w.\- :]", "_", name)
             while key in self._keys.values():
@@ -193,8 +199,8 @@ class MlflowSink(Sink):
 
 
 @contextmanager
-def _prepare_database(uri: str) -> Iterator[None]:
-    """Create the SQLite database at `uri` if it is new, while holding a lock. Do nothing for other kinds of URI.
+def _create_sqlite_database_if_new(uri: str) -> Iterator[None]:
+    """Create MLflow's SQLite database at `uri` if it is new, while holding a lock. Do nothing for other URIs.
 
     MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a file that
     MLflow can never open again. So the tables are created in a temporary file, which is then renamed.
@@ -208,22 +214,22 @@ def _prepare_database(uri: str) -> Iterator[None]:
     file = Path(os.path.realpath(str(make_url(uri).database)))
     file.parent.mkdir(parents=True, exist_ok=True)
     with open(file.with_name(f".{file.name}.lock"), "ab") as lock_handle:
-        _wait_for_lock(lock_handle.fileno())
-        if _is_missing_or_empty(file):
+        _wait_for_file_lock(lock_handle.fileno())
+        if _is_file_missing_or_empty(file):
             with tempfile.TemporaryDirectory(
                 prefix=f".{file.name}-", dir=file.parent, ignore_cleanup_errors=True
             ) as temporary:
                 MlflowClient(f"{_SQLITE}{temporary}/new.db").get_experiment_by_name("Default")
-                if _is_missing_or_empty(file):  # on a file system without locks, another run may have been faster
+                if _is_file_missing_or_empty(file):  # on a file system without locks, another run may have been faster
                     os.replace(f"{temporary}/new.db", file)
         yield
 
 
-def _is_missing_or_empty(file: Path) -> bool:
+def _is_file_missing_or_empty(file: Path) -> bool:
     return not file.exists() or file.stat().st_size == 0
 
 
-def _wait_for_lock(file: int) -> None:
+def _wait_for_file_lock(file: int) -> None:
     while True:
         try:
             lock_file(file)
@@ -234,7 +240,10 @@ def _wait_for_lock(file: int) -> None:
 
 
 def _find_or_create_experiment(client: Any, name: str) -> str:
-    """Return the id of an experiment. Other runs may be creating the same one."""
+    """Return the id of the MLflow experiment `name`, and create the experiment if it does not exist.
+
+    This is safe when several runs create the same experiment at once.
+    """
     from mlflow.exceptions import MlflowException
 
     experiment = client.get_experiment_by_name(name)
@@ -246,7 +255,7 @@ def _find_or_create_experiment(client: Any, name: str) -> str:
             if experiment is None:
                 raise
     if experiment.lifecycle_stage != "active":
-        raise ValueError(f"the experiment {name!r} was deleted; restore it or set another `experiment`")
+        raise ValueError(f"the MLflow experiment {name!r} was deleted; restore it or set another `experiment`")
     return str(experiment.experiment_id)
 
 

@@ -59,24 +59,27 @@ class HttpSink(SpoolingSink):
 
     def _deliver_events(self, events: Sequence[Event]) -> None:
         is_new_connection = self._connection is None
-        self._send(events)
+        self._send_events(events)
         if is_new_connection:  # the service is reachable (again), so the spools of killed runs can be delivered too
-            self._deliver_abandoned_spools(self._send)
+            self._deliver_other_runs_buffered_events(self._send_events)
 
-    def _send(self, events: Sequence[Event]) -> None:
+    def _send_events(self, events: Sequence[Event]) -> None:
         for batch in split_into_batches(events):
             try:
-                self._post_batch(batch)
+                self._post_event_batch(batch)
             except HttpStatusError as error:
                 if error.status not in PERMANENT_ERROR_STATUSES:
                     raise
-                self._send_one_by_one(batch)
+                self._send_events_individually(batch)
 
-    def _send_one_by_one(self, batch: Sequence[str]) -> None:
-        """Send events one by one. An event that is permanently rejected goes to a file, so it blocks no others."""
+    def _send_events_individually(self, batch: Sequence[str]) -> None:
+        """Send each event of a rejected batch to the `fedsim serve` service in its own request.
+
+        An event that the service permanently rejects is saved in a file, so that it does not block the others.
+        """
         for text in batch:
             try:
-                self._post_batch([text])
+                self._post_event_batch([text])
             except HttpStatusError as error:
                 if error.status not in PERMANENT_ERROR_STATUSES:
                     raise
@@ -90,7 +93,7 @@ class HttpSink(SpoolingSink):
             self._connection.close()
             self._connection = None
 
-    def _post_batch(self, batch: Sequence[str]) -> None:
+    def _post_event_batch(self, batch: Sequence[str]) -> None:
         """Send one batch of events to the service, which answers with status 200 once it has stored them.
 
         If the service has closed an idle connection, reconnect once.

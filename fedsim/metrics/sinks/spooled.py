@@ -22,7 +22,7 @@ FIRST_RETRY_S, MAX_RETRY_S = 0.5, 30.0
 
 
 class SenderRejectedError(Exception):
-    """The service permanently rejects this sender's events, for example because another token owns the run."""
+    """The `fedsim serve` service permanently rejects a run's events, for example because of a wrong access token."""
 
 
 class SpoolingSink(Sink):
@@ -43,11 +43,11 @@ class SpoolingSink(Sink):
 
     @abstractmethod
     def _deliver_events(self, events: Sequence[Event]) -> None:
-        """Deliver all events durably, or raise an exception."""
+        """Write a run's events durably to the database or service. Raise an exception unless all of them are stored."""
 
     @abstractmethod
     def _close_connection(self) -> None:
-        """Close the connection that `_deliver_events` opened. `_deliver_events` may be called again afterward."""
+        """Close the connection to the database or service that receives the events. A later delivery reopens it."""
 
     @abstractmethod
     def __str__(self) -> str:
@@ -59,19 +59,19 @@ class SpoolingSink(Sink):
         If both fail, keep them in memory.
         """
         self._pending.extend(events)
-        if self._spool.has_undelivered_events or not self._try_delivery():
-            self._spool_pending_events()
+        if self._spool.has_undelivered_events or not self._try_delivering_events():
+            self._save_pending_events_to_file()
 
     def tick(self) -> None:
-        """Retry undelivered events, with exponential backoff."""
+        """Retry sending a run's buffered events to the database or service, with exponential backoff."""
         if (self._spool.has_undelivered_events or self._pending) and time.monotonic() >= self._retry_at:
-            self._deliver_spool()
+            self._deliver_buffered_events()
 
     def close(self) -> None:
-        """Try once more to deliver the remaining events, and warn if that fails."""
+        """Try once more to deliver a run's buffered events to the database or service, and warn if that fails."""
         self._retry_at = 0.0  # ignore the backoff for the last attempt
         if self._spool.has_undelivered_events or self._pending:
-            self._deliver_spool()
+            self._deliver_buffered_events()
         if self._pending:
             log.warning("%d events could not be written to %s or to %s", len(self._pending), self, self._spool.path)
         elif self._spool.has_undelivered_events and not self._is_rejected:
@@ -82,22 +82,22 @@ class SpoolingSink(Sink):
         self._close_connection()
 
     def rescue(self, events: Sequence[Event]) -> None:
-        """Save unconfirmed events to the local buffer file. This is called when the database or service hangs."""
+        """Save a run's events in the local buffer file when the write to the database or service hangs."""
         self._spool.append(events)
 
-    def _try_delivery(self) -> bool:
+    def _try_delivering_events(self) -> bool:
         if time.monotonic() < self._retry_at:
             return False
         try:
             self._deliver_events(self._pending)
         except Exception as error:  # no database or network error may stop the run
-            self._record_failure(error)
+            self._handle_delivery_failure(error)
             return False
         self._pending.clear()
         self._reset_backoff()
         return True
 
-    def _spool_pending_events(self) -> None:
+    def _save_pending_events_to_file(self) -> None:
         if not self._pending:
             return
         try:
@@ -107,20 +107,22 @@ class SpoolingSink(Sink):
         else:
             self._pending.clear()
 
-    def _deliver_spool(self) -> None:
+    def _deliver_buffered_events(self) -> None:
         if not self._spool.has_undelivered_events:
-            if not self._try_delivery():
-                self._spool_pending_events()
+            if not self._try_delivering_events():
+                self._save_pending_events_to_file()
             return
-        self._spool_pending_events()
+        self._save_pending_events_to_file()
         try:
             self._spool.deliver(self._deliver_events)
         except Exception as error:
-            self._record_failure(error)
+            self._handle_delivery_failure(error)
         else:
             self._reset_backoff()
 
-    def _deliver_abandoned_spools(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
+    def _deliver_other_runs_buffered_events(
+        self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None
+    ) -> None:
         """Send the undelivered events that other runs left in their buffer files for the same database or service.
 
         The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
@@ -138,7 +140,7 @@ class SpoolingSink(Sink):
             finally:
                 other.close()
 
-    def _record_failure(self, error: Exception) -> None:
+    def _handle_delivery_failure(self, error: Exception) -> None:
         self._close_connection()
         is_new = not self._warned or (isinstance(error, SenderRejectedError) and not self._is_rejected)
         self._is_rejected = self._is_rejected or isinstance(error, SenderRejectedError)

@@ -37,7 +37,7 @@ class TensorBoard:
 
 
 class TensorBoardSink(Sink):
-    """Writes each metric as a scalar. A tagged metric `name.tag` is written as `name/tag`.
+    """Writes a run's metrics as TensorBoard scalars. A metric `name.tag` is written as `name/tag`.
 
     If `name` is given, runs share `folder`, and each writes to a subfolder made of `name` and the start of its id.
     """

@@ -69,13 +69,13 @@ def flatten_settings(event: RunStarted) -> dict[str, Any]:
         scenario = yaml.safe_load(hide_passwords(event.scenario))
     except yaml.YAMLError:  # an event from user code may carry any text
         scenario = None
-    settings = dict(_flatten(scenario, "")) if isinstance(scenario, Mapping) else {}
+    settings = dict(_flatten_to_dotted_keys(scenario, "")) if isinstance(scenario, Mapping) else {}
     return {**settings, "strategy": event.strategy, "seed": event.seed, "rounds": event.rounds}
 
 
-def _flatten(section: Mapping[Any, Any], prefix: str) -> Iterator[tuple[str, Any]]:
+def _flatten_to_dotted_keys(section: Mapping[Any, Any], prefix: str) -> Iterator[tuple[str, Any]]:
     for key, value in section.items():
         if isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{key}.")
+            yield from _flatten_to_dotted_keys(value, f"{prefix}{key}.")
         elif value is not None:
             yield f"{prefix}{key}", value
