@@ -51,13 +51,13 @@ class BudgetCurves:
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
 
     @property
-    def _final_budgets(self) -> list[float]:
+    def _budgets_spent_by_runs(self) -> list[float]:
         return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
 
     @property
     def common_budget(self) -> float:
         """The largest simulated time, or number of client updates, that all runs have reached."""
-        return min(self._final_budgets)
+        return min(self._budgets_spent_by_runs)
 
     def build_panel(self, target: float | None = None) -> Panel:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
@@ -78,7 +78,9 @@ class BudgetCurves:
         budget = self.common_budget
         name, direction = get_display_name(self.metric), describe_direction(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
-        return self._build_table(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
+        return self._build_comparison_table(
+            title, baseline, lambda spent, values: float(np.interp(budget, spent, values))
+        )
 
     def tabulate_cost_to_target(self, baseline: str, target: float) -> TextTable:
         """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
@@ -89,11 +91,13 @@ class BudgetCurves:
             return float(reached[0]) if len(reached) else nan
 
         goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
-        return self._build_table(
+        return self._build_comparison_table(
             f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
         )
 
-    def _build_table(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
+    def _build_comparison_table(
+        self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]
+    ) -> TextTable:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
         values = {
             label: [measure(*runs[seed]) if seed in runs else nan for seed in seeds]
@@ -144,10 +148,10 @@ def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> l
 def add_budget_panels(
     panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: SeriesReader, labels: list[str]
 ) -> list[Panel | ForestPlot]:
-    """Add plots against simulated time and against client updates to a figure's plots against rounds.
+    """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
-    If the groups ran for very different numbers of rounds, as with different buffer sizes, a common axis of rounds
-    shows little. The added plots then come first, and the other curves are drawn over simulated time.
+    If the strategies ran for very different numbers of rounds, as with different FedBuff buffer sizes, a common axis of
+    rounds shows little. The added plots then come first, and the other curves are drawn over simulated time.
     """
     if not budgets:
         return panels

@@ -81,7 +81,7 @@ class Measure:
 
     @property
     def title(self) -> str:
-        """The display name of the metric."""
+        """The metric's human-readable name, for table headers and plot titles."""
         return get_display_name(self.metric)
 
     @property
@@ -176,7 +176,10 @@ class Comparison:
     tuning: Tuning | None = None
 
     def format_label(self, label: str) -> str:
-        """Return a strategy's label for tables, with a note such as "[different data]" if its setting differs."""
+        """Return a strategy's label for result tables.
+
+        A note such as "[different data]" is added if its experimental conditions differ from the others.
+        """
         return f"{label} [{self.difference_notes[label]}]" if label in self.difference_notes else label
 
     @property
@@ -186,46 +189,52 @@ class Comparison:
 
     @property
     def failed(self) -> list[ComparedRun]:
-        """The runs that failed or diverged."""
+        """The runs of the strategy comparison that failed or diverged."""
         return [entry for entry in self.entries if entry.outcome.exit_code]
 
     @property
     def rerun_reasons(self) -> tuple[str, ...]:
-        """The reasons why earlier runs were trained again instead of reused, such as a changed input file."""
+        """The reasons why the comparison retrained runs already in its output folder, such as a changed input file."""
         return tuple(dict.fromkeys(entry.outcome.rerun_reason for entry in self.entries if entry.outcome.rerun_reason))
 
     @property
     def exit_code(self) -> int:
-        """0 if all runs succeeded, otherwise the highest exit code."""
+        """The process exit code for a strategy comparison: 0 if all runs succeeded, otherwise their highest code."""
         return max((entry.outcome.exit_code for entry in self.entries), default=0)
 
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """A DataFrame of all metrics of all runs. Columns: label, run, name, strategy, seed, round, metric, value."""
-        return self._read_frame(None)
+        return self._load_metrics_dataframe(None)
 
-    def _read_frame(self, metrics: Sequence[str] | None) -> pd.DataFrame:
+    def _load_metrics_dataframe(self, metrics: Sequence[str] | None) -> pd.DataFrame:
         runs = {e.outcome.summary["run"]: e for e in self.entries if "run" in e.outcome.summary}
         frame = load_runs([entry.outcome for entry in runs.values()], metrics)
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 
     @cached_property
-    def _stored_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+    def _stored_metric_curves(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """The (rounds, values) arrays of the compared metrics, by (metric, strategy label) and then by seed."""
-        wanted = {*TRAFFIC_METRICS, *BUDGET_METRICS, *(measure.metric for measure in self._candidate_measures)} | (
-            {self.requested_target.metric} if self.requested_target else set()
-        )
+        wanted = {
+            *TRAFFIC_METRICS,
+            *BUDGET_METRICS,
+            *(measure.metric for measure in self._candidate_comparison_metrics),
+        } | ({self.requested_target.metric} if self.requested_target else set())
         series: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
-        frame = self._read_frame(sorted({*wanted, *map(get_global_model_metric, wanted)}))
+        frame = self._load_metrics_dataframe(sorted({*wanted, *map(get_global_model_metric, wanted)}))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
             metric, label, seed = map(str, key)
             series.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
         return series
 
     @cached_property
-    def _comparable_series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The curves of the compared metrics, adjusted so that runs with and without personal models are comparable."""
-        series, wanted = dict(self._stored_series), {metric for metric, _ in self._stored_series}
+    def _comparable_metric_curves(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+        """The learning curves by (metric, strategy label) and seed, adjusted to compare personal and global models.
+
+        A strategy without personalized models uses its global model's curve. Curves that evaluate a partly untrained
+        global model are dropped.
+        """
+        series, wanted = dict(self._stored_metric_curves), {metric for metric, _ in self._stored_metric_curves}
         for metric in wanted:
             for label in self.labels:
                 # Without personal models, each client's model is the global one.
@@ -242,20 +251,26 @@ class Comparison:
         Failed runs are left out, unless all runs of the strategy failed.
         """
         return list(
-            (self._get_successful_series(metric, label) or self._comparable_series.get((metric, label), {})).values()
+            (
+                self._get_successful_run_curves(metric, label)
+                or self._comparable_metric_curves.get((metric, label), {})
+            ).values()
         )
 
-    def _get_successful_series(self, metric: str, label: str) -> dict[int, MetricSeries]:
+    def _get_successful_run_curves(self, metric: str, label: str) -> dict[int, MetricSeries]:
         failed = {entry.seed for entry in self.failed if entry.label == label}
         return {
             seed: series
-            for seed, series in self._comparable_series.get((metric, label), {}).items()
+            for seed, series in self._comparable_metric_curves.get((metric, label), {}).items()
             if seed not in failed
         }
 
     @cached_property
     def budget_curves(self) -> list[BudgetCurves]:
-        """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
+        """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
+
+        The list is empty unless all compared runs simulate time.
+        """
         main = [
             measure.metric
             for measure in self.measures
@@ -265,7 +280,7 @@ class Comparison:
         return [
             curves
             for metric in main
-            for curves in build_budget_curves(metric, self.labels, self._get_successful_series)
+            for curves in build_budget_curves(metric, self.labels, self._get_successful_run_curves)
         ]
 
     @cached_property
@@ -276,7 +291,7 @@ class Comparison:
         """
         with_round_zero = {
             (label, seed)
-            for (_, label), by_seed in self._stored_series.items()
+            for (_, label), by_seed in self._stored_metric_curves.items()
             for seed, (rounds, _) in by_seed.items()
             if rounds[0] == 0
         }
@@ -286,12 +301,12 @@ class Comparison:
     @cached_property
     def measures(self) -> list[Measure]:
         """The metrics on which the strategies are compared. Each says how it is reduced to one number per run."""
-        reported = {metric for metric, _ in self._comparable_series}
-        return [measure for measure in self._candidate_measures if measure.metric in reported]
+        reported = {metric for metric, _ in self._comparable_metric_curves}
+        return [measure for measure in self._candidate_comparison_metrics if measure.metric in reported]
 
     @cached_property
-    def _candidate_measures(self) -> list[Measure]:
-        """The metrics on which strategies may be compared, before those that no run reports are removed.
+    def _candidate_comparison_metrics(self) -> list[Measure]:
+        """The metrics on which strategies may be compared, including any that no run turns out to report.
 
         The order is: the personal models' metrics, accuracy, the task's metrics, requested metrics, other defaults.
         """
@@ -305,8 +320,8 @@ class Comparison:
 
     def values(self, measure: Measure, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
-        series = self._get_successful_series(measure.metric, label)
-        return [self._reduce_series(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
+        series = self._get_successful_run_curves(measure.metric, label)
+        return [self._reduce_curve_to_number(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
 
     def get_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
@@ -314,13 +329,13 @@ class Comparison:
         The value is NaN for a run that failed or was not evaluated in that round.
         """
         by_seed = dict.fromkeys(self.seeds, nan)
-        for seed, (rounds, values) in self._get_successful_series(metric, label).items():
+        for seed, (rounds, values) in self._get_successful_run_curves(metric, label).items():
             selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
             if len(selected):
                 by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
         return list(by_seed.values())
 
-    def _reduce_series(self, measure: Measure, rounds: Any, values: Any) -> float:
+    def _reduce_curve_to_number(self, measure: Measure, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
@@ -333,7 +348,7 @@ class Comparison:
         This is the requested number (`last`), or fewer if a run has fewer evaluations.
         """
         completed = (
-            (self._comparable_series.get((measure.metric, e.label), {}), e)
+            (self._comparable_metric_curves.get((measure.metric, e.label), {}), e)
             for e in self.entries
             if not e.outcome.exit_code
         )
@@ -389,14 +404,14 @@ class Comparison:
         if self.target is None:
             return {}
         higher, metric = higher_is_better(self.target.metric), self.target.metric
-        measured = (runs for (name, _), runs in self._comparable_series.items() if name == metric)
+        measured = (runs for (name, _), runs in self._comparable_metric_curves.items() if name == metric)
         horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
         ended_early = {
             (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
         }
         by_label: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
-            series = self._comparable_series.get((metric, label), {})
+            series = self._comparable_metric_curves.get((metric, label), {})
             for seed in self.seeds:
                 first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
@@ -427,11 +442,11 @@ class Comparison:
             row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
             for measure in self.measures:
                 summary = self.summaries[measure.name][label]
-                row |= _build_interval_columns(measure.name, summary.interval) | {
+                row |= _build_mean_low_high_columns(measure.name, summary.interval) | {
                     f"{measure.name}_seeds": summary.interval.count
                 }
                 if summary.difference is not None:
-                    row |= _build_interval_columns(f"{measure.name}_difference", summary.difference)
+                    row |= _build_mean_low_high_columns(f"{measure.name}_difference", summary.difference)
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
@@ -440,7 +455,9 @@ class Comparison:
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
-                    row |= _build_interval_columns("rounds_to_target_difference", self.compute_rounds_difference(label))
+                    row |= _build_mean_low_high_columns(
+                        "rounds_to_target_difference", self.compute_rounds_difference(label)
+                    )
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
         return pd.DataFrame(rows).set_index("strategy")
@@ -469,7 +486,7 @@ class Comparison:
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
         panels: list[Panel | ForestPlot] = [
-            Panel(m.title, self.curves(m.metric), m.metric, target=self._get_target_value(m)) for m in shown
+            Panel(m.title, self.curves(m.metric), m.metric, target=self._get_metric_target(m)) for m in shown
         ]
         for name in (first or others)[:1]:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
@@ -483,18 +500,18 @@ class Comparison:
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
-            *add_budget_panels(panels, self.budget_curves, self._get_successful_series, self.labels),
+            *add_budget_panels(panels, self.budget_curves, self._get_successful_run_curves, self.labels),
             *staleness,
-            *self._build_client_panels(),
+            *self._build_client_score_plots(),
         ]
 
-    def _build_client_panels(self) -> list[Panel]:
+    def _build_client_score_plots(self) -> list[Panel]:
         completed = [entry for entry in self.entries if not entry.outcome.exit_code]
         runs = {label: [entry.outcome for entry in completed if entry.label == label] for label in self.labels}
         return build_client_panels({label: read_final_scores(results) for label, results in runs.items()})
 
     def plot(self) -> Figure:
-        """Return a matplotlib figure with the curves, their confidence bands, and the paired differences."""
+        """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
         from fedsim.analysis.notebook import plot
 
         return plot(self.name, self.panels)
@@ -505,11 +522,14 @@ class Comparison:
     def _repr_html_(self) -> str:
         return render_comparison_html(self)
 
-    def _get_target_value(self, measure: Measure) -> float | None:
+    def _get_metric_target(self, measure: Measure) -> float | None:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
 
     def as_json(self) -> dict[str, Any]:
-        """Return the content of comparison.json. It has each run's values, so the statistics can be recomputed."""
+        """Return the results of a strategy comparison as a dict for comparison.json.
+
+        The dict includes each run's values, so the statistics can be recomputed.
+        """
         strategies = []
         for label, rule in self.strategies.items():
             runs = [
@@ -550,15 +570,15 @@ class Comparison:
         return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
 
 
-def _build_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
+def _build_mean_low_high_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
 
 def build_tables(comparison: Comparison) -> list[TextTable]:
     """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
     result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
-    result += [_build_measure_table(comparison, k) for k in range(len(comparison.measures))]
-    result += [] if comparison.target is None else [_build_target_table(comparison)]
+    result += [_build_metric_table(comparison, k) for k in range(len(comparison.measures))]
+    result += [] if comparison.target is None else [_build_rounds_to_target_table(comparison)]
     return result + [table for _, table in list_budget_tables(comparison)]
 
 
@@ -585,7 +605,7 @@ def build_problem_runs_table(comparison: Comparison) -> TextTable | None:
     return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
-def _build_measure_table(comparison: Comparison, index: int) -> TextTable:
+def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
     measure = comparison.measures[index]
     final_note = describe_final_values(comparison.last, comparison.count_averaged_evaluations(measure))
     mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
@@ -620,7 +640,7 @@ def _build_measure_table(comparison: Comparison, index: int) -> TextTable:
     return TextTable(f"{measure.title} ({period}{describe_direction(measure.metric)})", header, tuple(rows))
 
 
-def _build_target_table(comparison: Comparison) -> TextTable:
+def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
     assert comparison.target is not None, "the comparison has no target"
     target, rows = comparison.target, []
     sign = "at least" if higher_is_better(target.metric) else "at most"

@@ -51,9 +51,9 @@ class Panel:
 
     @property
     def log_axis_floor(self) -> float | None:
-        """The lower limit for drawing confidence bands on a logarithmic y axis, or None if the axis is linear.
+        """The y value at which a subplot's confidence bands are cut off on a log axis, or None if the axis is linear.
 
-        A log axis is used if lower is better and the means span more than a factor of 5.
+        A log axis is used if lower values of the metric are better and its mean curves span more than a factor of 5.
         """
         low, high = self.positive_range
         return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None
@@ -158,7 +158,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7))
     if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
-    if _needs_log_x(panel):
+    if _needs_log_x_axis(panel):
         axes.set_xscale("log", nonpositive="mask")
         set_plain_log_ticks(axes.xaxis)
     axes.margins(x=0.01)
@@ -166,7 +166,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     axes.set_axisbelow(True)
 
 
-def _needs_log_x(panel: Panel) -> bool:
+def _needs_log_x_axis(panel: Panel) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
     if get_metric_definition(panel.x_axis) is None:  # The axis is a property of the clients, such as p_i.
@@ -176,7 +176,7 @@ def _needs_log_x(panel: Panel) -> bool:
 
 
 def _set_log_y_axis(axes: Axes, panel: Panel) -> None:
-    """Make the y axis logarithmic, starting slightly below the lowest mean, with tick labels in plain notation."""
+    """Make a plot's y axis logarithmic, starting slightly below the lowest mean curve, with plain tick labels."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
     low, high = panel.positive_range

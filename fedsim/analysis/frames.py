@@ -68,7 +68,7 @@ def load(
 
 
 def _find_runs_folder(store: str | Path) -> Path | None:
-    """Return `store` as a path if it is the folder of a run or study, and None if it names a whole database."""
+    """Return a results location (`store`) as a path if it is the folder of a run or study, or None for a database."""
     if "://" in str(store):
         return None
     path = resolve_path(store)
@@ -76,7 +76,7 @@ def _find_runs_folder(store: str | Path) -> Path | None:
         return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
-    if not _contains_runs(path):
+    if not _folder_contains_runs(path):
         raise ScenarioError(
             f"{path}: is not the folder of a run or study, and contains no store (the database fedsim.db); "
             "give a run folder, or the folder that contains fedsim.db"
@@ -98,7 +98,7 @@ def load_and_check_metrics(
     """Return the metrics of runs as a DataFrame, and a message for each requested metric that no run has."""
     from fedsim.store.queries import list_metric_names
 
-    frame = _read_frame(store, runs, metrics)
+    frame = _read_metrics_dataframe(store, runs, metrics)
     missing = [name for name in metrics or () if name not in {*frame["metric"]}]
     if not missing:
         return frame, []
@@ -160,7 +160,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
             if store:
                 with open_for_reading(store) as opened:
                     stored_ids = [row.run for row in opened.runs([*folders])]
-                    frames.append(_read_frame(opened, stored_ids, metrics))
+                    frames.append(_read_metrics_dataframe(opened, stored_ids, metrics))
         for run in (run for run in folders if run not in stored_ids):
             frame = load_run(folders[run])
             frames.append(frame if metrics is None else frame[frame["metric"].isin(metrics)])
@@ -187,14 +187,14 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
 
 def open_for_reading(store: str | Path) -> Store:
     """Open a results database read-only, given its file, its URL or a folder of runs. May raise ScenarioError."""
-    return _open_store(store, writes=False)
+    return _open_results_database(store, writes=False)
 
 
 def open_for_writing(store: str | Path) -> Store:
     """Open an existing results database for writing, given its file, its URL or a folder of runs."""
     with open_for_reading(store) as opened:
         url = opened.url
-    return _open_store(url, writes=True)
+    return _open_results_database(url, writes=True)
 
 
 def choose_store(arguments: Sequence[str], store: str | None) -> str:
@@ -235,12 +235,12 @@ def resolve_store(store: str | Path) -> str | Path:
     return beside if beside.exists() else inside
 
 
-def _contains_runs(folder: Path) -> bool:
+def _folder_contains_runs(folder: Path) -> bool:
     """Return whether a folder is a run folder or contains run folders."""
     return (folder / "rounds.csv").exists() or any(folder.glob("*/rounds.csv"))
 
 
-def _open_store(store: str | Path | URL, writes: bool) -> Store:
+def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
     from sqlalchemy import URL
     from sqlalchemy.exc import SQLAlchemyError
 
@@ -296,7 +296,7 @@ def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
     """Return the database rows of the runs in a folder, newest first, except runs that were later overwritten."""
     latest: dict[str, RunRow] = {}
     for row in rows:
-        if folder in _get_run_folders(row):
+        if folder in _get_run_folder_and_parent(row):
             latest.setdefault(os.path.abspath(row.folder), row)
     return list(latest.values())
 
@@ -314,7 +314,7 @@ def _find_runs_by_summary_files(rows: Sequence[RunRow], folder: str) -> list[Run
     return [row for row in rows if row.run in ids]
 
 
-def _get_run_folders(row: RunRow) -> tuple[str, ...]:
+def _get_run_folder_and_parent(row: RunRow) -> tuple[str, ...]:
     """Return the absolute paths of a run's folder and of its parent, which may be a comparison or sweep."""
     if not row.folder:
         return ()
@@ -322,7 +322,7 @@ def _get_run_folders(row: RunRow) -> tuple[str, ...]:
     return (str(folder), str(folder.parent))
 
 
-def _read_frame(store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None) -> pd.DataFrame:
+def _read_metrics_dataframe(store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None) -> pd.DataFrame:
     import pandas as pd
 
     rows = store.runs()

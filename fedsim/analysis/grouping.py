@@ -42,7 +42,10 @@ MAX_KEY_LENGTH = 200
 
 @dataclass(frozen=True)
 class RunDescription:
-    """What is needed to group a run with its other seeds. `scenario` is YAML text, and `started` is a Unix time."""
+    """A run's metadata, used to group the runs that repeat one experiment with different seeds.
+
+    `scenario` is YAML text, and `started` is a Unix time.
+    """
 
     run: str
     name: str
@@ -53,7 +56,7 @@ class RunDescription:
     started: float = 0.0
 
 
-class _ListedRun(Protocol):
+class _RunWithScenario(Protocol):
     """A run's id, name and scenario text: the fields needed to distinguish runs with the same name."""
 
     @property
@@ -113,14 +116,14 @@ def flatten_yaml(scenario: str) -> dict[str, str]:
     if sections and "".join(sections) == scenario:
         if len(scenario) > MAX_CACHED_LENGTH:  # Parsing may stop at a limit, so put long sections last.
             return _flatten_yaml("".join(sorted(sections, key=len)))
-        parts = [_flatten_section(section) for section in sections]
+        parts = [_flatten_yaml_section(section) for section in sections]
         if all(parts):
             return {key: value for part in parts for key, value in part.items()}
     return _flatten_yaml(scenario)
 
 
 @lru_cache(maxsize=1000)
-def _flatten_section(text: str) -> dict[str, str]:
+def _flatten_yaml_section(text: str) -> dict[str, str]:
     return _flatten_yaml(text)
 
 
@@ -130,7 +133,7 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
     scalars: dict[str, str] = {}
     if len(scenario) > MAX_YAML_LENGTH:
         return scalars
-    levels: list[_YamlLevel] = []
+    levels: list[_YamlNestingLevel] = []
     key_length = 0
     try:
         # Parse events instead of nodes, so that no objects are built, aliases are not expanded, and parsing can stop
@@ -142,7 +145,7 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
                 scalar = str(event.value) if isinstance(event, yaml.ScalarEvent) else None
                 path = levels[-1].next_item_path(scalar) if levels else ""
                 if scalar is None and not isinstance(event, yaml.AliasEvent):
-                    levels.append(_YamlLevel(path, isinstance(event, yaml.MappingStartEvent)))
+                    levels.append(_YamlNestingLevel(path, isinstance(event, yaml.MappingStartEvent)))
                 elif scalar is not None and path and len(scalars) < MAX_YAML_NODES:
                     scalars[path] = scalar
                     key_length += len(path)
@@ -154,8 +157,11 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
 
 
 @dataclass
-class _YamlLevel:
-    """A YAML mapping or sequence that is being parsed. `path` is its dotted key, or None if it is inside a key."""
+class _YamlNestingLevel:
+    """One nesting level (a mapping or a list) on the stack of the parser that flattens YAML to dotted keys.
+
+    `path` is the level's dotted key, such as `strategy.correction`. It is None if the level is part of a mapping key.
+    """
 
     path: str | None
     mapping: bool
@@ -163,7 +169,7 @@ class _YamlLevel:
     key: str | None = None
 
     def next_item_path(self, scalar: str | None) -> str | None:
-        """Return the dotted key of the next item in a YAML collection.
+        """Return the dotted key, such as `strategy.beta`, of the next item that is parsed in a YAML mapping or list.
 
         The result is None if the item is itself a mapping key, or if its key is too long or is not a scalar.
         """
@@ -200,11 +206,14 @@ def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
 
 
 def _get_grouping_settings(run: RunDescription) -> dict[str, str]:
-    """Return the scenario settings that decide a run's group, or its name and strategy if it has no scenario text."""
-    return _select_compared_keys(run.scenario) or {"name": run.name, "strategy.name": run.strategy}
+    """Return the settings that must be equal for runs to count as repeats of one experiment with different seeds.
+
+    A run without a stored scenario is identified by its name and strategy.
+    """
+    return _select_settings_to_compare(run.scenario) or {"name": run.name, "strategy.name": run.strategy}
 
 
-def _select_compared_keys(scenario: str) -> dict[str, str]:
+def _select_settings_to_compare(scenario: str) -> dict[str, str]:
     return {
         key: value
         for key, value in flatten_yaml(scenario).items()
@@ -227,7 +236,7 @@ def find_common_name(names: Iterable[str]) -> str:
     return common.pop() if len(common) == 1 else ""
 
 
-def find_distinguishing_settings(runs: Sequence[_ListedRun]) -> dict[str, str]:
+def find_distinguishing_settings(runs: Sequence[_RunWithScenario]) -> dict[str, str]:
     """Return, by run id, the settings that distinguish a run from others of the same name, except strategy and seed.
 
     >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
@@ -243,13 +252,15 @@ def find_distinguishing_settings(runs: Sequence[_ListedRun]) -> dict[str, str]:
             named[description.name] = {description.run: {}}
             continue
         settings = {
-            key: value for key, value in _select_compared_keys(description.scenario).items() if key != "strategy.name"
+            key: value
+            for key, value in _select_settings_to_compare(description.scenario).items()
+            if key != "strategy.name"
         }
         named.setdefault(description.name, {})[description.run] = settings
-    return {run: text for members in named.values() for run, text in _describe_differences(members).items()}
+    return {run: text for members in named.values() for run, text in _describe_differing_settings(members).items()}
 
 
-def _describe_differences(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
     known = [settings for settings in members.values() if settings]  # Ignore empty or invalid scenarios.
     keys = list(dict.fromkeys(key for settings in known for key in settings))
     differing = [key for key in keys if len({settings.get(key) for settings in known}) > 1]

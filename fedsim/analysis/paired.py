@@ -141,7 +141,11 @@ class RoundsToTarget:
 
     @property
     def earliest_possible_round(self) -> int:
-        """The earliest round in which the run may have reached the target: the round after the previous evaluation."""
+        """The earliest round in which a run may have reached a target metric value, such as 90% accuracy.
+
+        The model is not evaluated in every round, so this is the round after the last evaluation that missed the
+        target.
+        """
         return self.round - self.evaluation_interval + 1
 
     def __str__(self) -> str:
@@ -225,13 +229,18 @@ def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTar
     with np.errstate(invalid="ignore"):  # The variance may be zero.
         test = logrank(sample, baseline_sample)
     if test.pvalue == test.pvalue:
-        return float(test.statistic), _compute_permutation_p_value(_log_rank_scores([*runs, *baseline]), len(runs))
+        return float(test.statistic), _compute_permutation_p_value(
+            _compute_log_rank_scores([*runs, *baseline]), len(runs)
+        )
     rounds, others = ({run.round for run in group if not run.censored} for group in (runs, baseline))
     return (0.0, 1.0) if rounds == others else (nan, nan)
 
 
-def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
-    """Return each run's log-rank score: the observed minus the expected number of times that it reached the target."""
+def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
+    """Return each run's score for a log-rank test on the number of rounds needed to reach a target metric value.
+
+    The event is reaching the target, and the score is the run's observed minus its expected number of events.
+    """
     rounds, reached = np.array([run.round for run in runs]), np.array([not run.censored for run in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
     scores: npt.NDArray[np.float64] = reached - (at_risk / at_risk.sum(axis=0)).sum(axis=1)
@@ -259,7 +268,10 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
         )
         return (1 + int(np.count_nonzero(np.abs(sums) >= extreme))) / (1 + len(sums))
     # Meet in the middle: enumerate the subsets of each half, and count the extreme pairs by binary search.
-    left, right = _subset_sums(scores[: len(scores) // 2]), _subset_sums(scores[len(scores) // 2 :])
+    left, right = (
+        _compute_all_subset_sums(scores[: len(scores) // 2]),
+        _compute_all_subset_sums(scores[len(scores) // 2 :]),
+    )
     count = 0
     for left_size, sums in enumerate(left):
         if 0 <= size - left_size < len(right):
@@ -269,7 +281,7 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
     return count / comb(len(scores), size)
 
 
-def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64]]:
+def _compute_all_subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64]]:
     """Return the sums of all subsets of `scores`, grouped by the size of the subset."""
     sums, sizes = np.zeros(1), np.zeros(1, np.int8)
     for score in scores:

@@ -69,7 +69,7 @@ _MARKDOWN = TableSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "�
 
 def as_tex(comparison: Comparison) -> str:
     r"""Return the results of a strategy comparison as a LaTeX table. It needs `\usepackage{booktabs}`."""
-    header, rows = _format_header(comparison, _TEX), _build_rows(comparison, _TEX)
+    header, rows = _format_header(comparison, _TEX), _build_strategy_rows(comparison, _TEX)
     lines = [
         f"% {line}"
         for line in (*_format_caption(comparison).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")
@@ -81,7 +81,7 @@ def as_tex(comparison: Comparison) -> str:
 
 def as_markdown(comparison: Comparison) -> str:
     """Return the results of a strategy comparison as a Markdown table, followed by its caption."""
-    header, rows = _format_header(comparison, _MARKDOWN), _build_rows(comparison, _MARKDOWN)
+    header, rows = _format_header(comparison, _MARKDOWN), _build_strategy_rows(comparison, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
     lines = ["| " + " | ".join(cells) + " |" for cells in (header, rule, *rows)]
     return "\n".join([*lines, "", *(escape_markdown(line) for line in _format_caption(comparison).splitlines())]) + "\n"
@@ -143,7 +143,7 @@ def format_mean_and_half_width(mean: float, half: float) -> tuple[str, str]:
     return f"{mean:.{decimals}f}", f"{half:.{decimals}f}"
 
 
-def _format_cell(interval: ConfidenceInterval, bold: bool, syntax: TableSyntax) -> str:
+def _format_mean_cell(interval: ConfidenceInterval, bold: bool, syntax: TableSyntax) -> str:
     if not isfinite(interval.mean):
         return "–" if syntax is _MARKDOWN else "--"
     size = floor(log10(abs(interval.mean))) if interval.mean else 0
@@ -181,7 +181,7 @@ def _format_column_title(title: str, arrow: str, syntax: TableSyntax) -> str:
     return lines[0] if len(lines) == 1 else "\\shortstack[r]{" + r"\\".join(lines) + "}"
 
 
-def _build_rows(comparison: Comparison, syntax: TableSyntax) -> list[list[str]]:
+def _build_strategy_rows(comparison: Comparison, syntax: TableSyntax) -> list[list[str]]:
     winners = {measure.name: find_significant_winner(comparison, measure) for measure in comparison.measures}
     rows = []
     for label in comparison.labels:
@@ -190,7 +190,7 @@ def _build_rows(comparison: Comparison, syntax: TableSyntax) -> list[list[str]]:
         }
         row = [
             syntax.escape(comparison.format_label(label)),
-            *(_format_cell(interval, label == winners[name], syntax) for name, interval in intervals.items()),
+            *(_format_mean_cell(interval, label == winners[name], syntax) for name, interval in intervals.items()),
         ]
         if comparison.target is not None:
             row.append(syntax.number_format.format(str(compute_median_rounds(comparison.rounds_to_target[label]))))

@@ -80,12 +80,12 @@ def read_final_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
     return [scores for _, scores in filter(None, evaluations)]
 
 
-def _compute_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:
+def _compute_score_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:
     values, percent = scores.values[kind][scores.included[kind]], np.arange(0, 101, 2)
     return (percent, percent.astype(np.float64), np.percentile(values, percent)) if len(values) else None
 
 
-def _average_by_probability(scores: ClientScores, kind: str) -> CurvePoints | None:
+def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePoints | None:
     if scores.probabilities is None:
         return None
     # As in the metrics, the deciles are always those of the clients that are not held out.
@@ -99,7 +99,7 @@ def _average_by_probability(scores: ClientScores, kind: str) -> CurvePoints | No
     return (np.array([*members]), x, y) if members else None
 
 
-def _average_by_absence(scores: ClientScores, kind: str) -> CurvePoints | None:
+def _average_scores_by_rounds_absent(scores: ClientScores, kind: str) -> CurvePoints | None:
     values = scores.get_included_values(kind)
     means = group_by_absence(values, scores.rounds_absent)
     lengths = group_by_absence(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
@@ -123,9 +123,13 @@ class ClientScorePlot:
 
 
 CLIENT_SCORE_PLOTS = (
-    ClientScorePlot("distribution", "over clients", "percentile of the clients", _compute_percentiles),
-    ClientScorePlot("probability", "against p_i", "participation probability (deciles)", _average_by_probability),
-    ClientScorePlot("absence", "against absence", "rounds since the client took part", _average_by_absence),
+    ClientScorePlot("distribution", "over clients", "percentile of the clients", _compute_score_percentiles),
+    ClientScorePlot(
+        "probability", "against p_i", "participation probability (deciles)", _average_scores_by_participation
+    ),
+    ClientScorePlot(
+        "absence", "against absence", "rounds since the client took part", _average_scores_by_rounds_absent
+    ),
 )
 
 
@@ -150,13 +154,13 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
         bands = {}
         for label, (seeds, kind) in curves.items():
             if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
-                bands[label] = _average_seeds(points).clip_to_range(*get_metric_bounds(name))
+                bands[label] = _average_curves_over_seeds(points).clip_to_range(*get_metric_bounds(name))
         if bands:
             panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
     return panels
 
 
-def _average_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
+def _average_curves_over_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
     """Return the mean curve over seeds with its confidence band. Each point averages the seeds that have it."""
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
@@ -166,7 +170,10 @@ def _average_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
 
 
 def describe_client_scores(store: Store, run: str) -> dict[str, object]:
-    """Return the plots of a run's latest per-client evaluation as JSON data. `views` is empty if there is none."""
+    """Return the plots of a run's latest per-client evaluation as JSON data.
+
+    The `views` entry lists the plots. It is empty if the run has no per-client evaluation.
+    """
     evaluation = read_client_scores(store, run)
     if evaluation is None:
         return {"round": None, "metric": None, "views": []}

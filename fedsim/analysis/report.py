@@ -88,8 +88,8 @@ class Report:
         return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
 
     @cached_property
-    def _series_by_run(self) -> dict[RunMetricKey, Series]:
-        wanted = (*self._candidate_metrics, *BUDGET_METRICS)
+    def _metric_curves_by_run(self) -> dict[RunMetricKey, Series]:
+        wanted = (*self._candidate_metric_names, *BUDGET_METRICS)
         pairs = [
             (row.run, metric)
             for row in self.rows
@@ -106,41 +106,46 @@ class Report:
         return fallbacks | series
 
     @cached_property
-    def _candidate_metrics(self) -> list[str]:
-        """The names of the metrics that the report shows, in order, before those that no run has are removed."""
+    def _candidate_metric_names(self) -> list[str]:
+        """The names of the metrics that a report may show, in display order, including any that no run has recorded."""
         task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
         return sort_personal_metrics_first([*DEFAULT_METRICS[:1], *task_metrics, *DEFAULT_METRICS[1:]])
 
-    def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
+    def _get_scenario_curves_by_seed(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) for each seed of one scenario in the report."""
-        by_seed = {seed: self._series_by_run.get((run, metric)) for seed, run in group.run_id_by_seed.items()}
+        by_seed = {seed: self._metric_curves_by_run.get((run, metric)) for seed, run in group.run_id_by_seed.items()}
         return {seed: series for seed, series in by_seed.items() if series is not None}
 
-    def _get_successful_series(self, metric: str, label: str) -> dict[int, Series]:
+    def _get_successful_run_curves(self, metric: str, label: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) by seed for the runs named `label`. Empty if none of them succeeded."""
         group = next(group for group in self.run_groups if group.label == label)
-        return self._get_group_series(group, metric) if group.successful_run_ids or len(self.rows) == 1 else {}
+        return (
+            self._get_scenario_curves_by_seed(group, metric) if group.successful_run_ids or len(self.rows) == 1 else {}
+        )
 
     @cached_property
     def budget_curves(self) -> list[BudgetCurves]:
-        """The main metric's curves against simulated time and client updates. Empty unless all runs simulate time."""
+        """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
+
+        The list is empty unless all runs in the report simulate time.
+        """
         labels = [group.label for group in self.run_groups]
         return [
             curves
             for metric, _ in self.reported_metrics[:1]
-            for curves in build_budget_curves(metric, labels, self._get_successful_series)
+            for curves in build_budget_curves(metric, labels, self._get_successful_run_curves)
         ]
 
     @cached_property
     def reported_metrics(self) -> list[tuple[str, str]]:
-        """The (name, display name) of each metric in the report that at least one run has."""
-        available = {metric for _, metric in self._series_by_run}
-        return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in available]
+        """The metrics to show in the report, as (name, display name) pairs. Each was recorded by at least one run."""
+        available = {metric for _, metric in self._metric_curves_by_run}
+        return [(metric, get_display_name(metric)) for metric in self._candidate_metric_names if metric in available]
 
     def compute_final_values(self, metric: str) -> list[dict[int, float]]:
-        """Return one number per run for a metric, as one dict by seed for each scenario in the report.
+        """Return each run's final value of a metric, as one {seed: value} dict for each scenario in the report.
 
-        The number is the last value, or the mean over all rounds for a metric in `AVERAGED_METRICS`.
+        For a metric in `AVERAGED_METRICS`, the mean over all rounds replaces the last value.
         """
 
         def value(series: Series) -> float:
@@ -149,7 +154,7 @@ class Report:
             return float(np.mean(selected)) if len(selected) else float("nan")
 
         by_group = [
-            {seed: value(item) for seed, item in self._get_group_series(group, metric).items()}
+            {seed: value(item) for seed, item in self._get_scenario_curves_by_seed(group, metric).items()}
             for group in self.run_groups
         ]
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
@@ -173,7 +178,7 @@ class Report:
             curves: dict[str, ConfidenceBand] = {}
             for group in self.run_groups:
                 curve = compute_band(
-                    list(self._get_group_series(group, metric).values()),
+                    list(self._get_scenario_curves_by_seed(group, metric).values()),
                     max_points=400,
                     is_finished=bool(group.successful_run_ids),
                 )
@@ -196,10 +201,10 @@ class Report:
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.run_id_by_seed.values()) for g in self.run_groups}
         )
-        arranged = add_budget_panels(subplots, self.budget_curves, self._get_successful_series, labels)
-        return [*arranged, *staleness, *self._build_cluster_curves(), *self._build_client_panels()]
+        arranged = add_budget_panels(subplots, self.budget_curves, self._get_successful_run_curves, labels)
+        return [*arranged, *staleness, *self._build_client_cluster_plots(), *self._build_client_score_plots()]
 
-    def _build_client_panels(self) -> list[Panel]:
+    def _build_client_score_plots(self) -> list[Panel]:
         """Return plots of the clients' individual scores, from each run's latest per-client evaluation."""
         evaluations = {
             g.label: [read_client_scores(self.store, run) for run in g.run_id_by_seed.values()] for g in self.run_groups
@@ -208,8 +213,11 @@ class Report:
             {label: [evaluation[1] for evaluation in seeds if evaluation] for label, seeds in evaluations.items()}
         )
 
-    def _build_cluster_curves(self) -> list[Panel]:
-        """Return plots of each cluster's metrics. Only the first seed is used, since cluster numbers vary by seed."""
+    def _build_client_cluster_plots(self) -> list[Panel]:
+        """Return plots of each client cluster's metrics in clustered federated learning.
+
+        Only the first seed is used, since cluster numbers vary by seed.
+        """
         is_single, curves = len(self.run_groups) == 1, dict[str, dict[str, ConfidenceBand]]()
         for group in self.run_groups:
             run = group.run_id_by_seed[min(group.run_id_by_seed)]
@@ -310,7 +318,10 @@ class Report:
         )
 
     def draw_clusters(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
-        """Return a PNG of each client's cluster by round, for each scenario's first seed, or None without clusters."""
+        """Return a PNG that shows each client's cluster over the rounds of clustered federated learning.
+
+        It shows the first seed of each scenario. The result is None if no run clusters its clients.
+        """
         runs = {group.label: group.run_id_by_seed[min(group.run_id_by_seed)] for group in self.run_groups}
         drawn = [
             (label, assignments)
@@ -357,7 +368,7 @@ class Report:
         ]
         right = [*self.tables, self.provenance_table] if width > TWO_PANEL_WIDTH else [self.provenance_table]
         left = [self.settings_table] if width > TWO_PANEL_WIDTH else [self.settings_table, *self.tables]
-        return _stack_pictures([*pictures, *others, _draw_tables(left, right, width)])
+        return _stack_pngs_vertically([*pictures, *others, _draw_tables(left, right, width)])
 
 
 def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
@@ -372,7 +383,7 @@ def _truncate_text(text: str, max_length: int = 48) -> str:
 
 
 def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
-    """Draw tables as text in a PNG, in two columns if they fit."""
+    """Draw a report's result tables as text in a PNG image, in two columns if they fit."""
     longest = max((len(line) for line, title in _list_table_lines(left) if not title), default=0)
     beside = width > TWO_PANEL_WIDTH and 0.2 + CHARACTER_WIDTH * longest < SECOND_COLUMN_START * width
     columns = [_list_table_lines(left), _list_table_lines(right)] if beside else [_list_table_lines([*left, *right])]
@@ -414,7 +425,7 @@ def _read_png_width(picture: bytes) -> float:
     return int.from_bytes(picture[16:20], "big") / DPI
 
 
-def _stack_pictures(pictures: Sequence[bytes]) -> bytes:
+def _stack_pngs_vertically(pictures: Sequence[bytes]) -> bytes:
     """Stack PNGs vertically on a white background."""
     from matplotlib.image import imread, imsave
 

@@ -14,7 +14,10 @@ STALENESS_KEY = "staleness"
 
 
 def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[Panel]:
-    """Return a plot of the cumulative distribution of staleness per strategy. It omits synchronous runs."""
+    """Plot the cumulative distribution of the staleness of client updates, for each asynchronous strategy.
+
+    Synchronous runs are omitted.
+    """
     curves = {}
     for label, runs in summaries.items():
         percentiles = [np.array(run[STALENESS_KEY]["percentiles"]) for run in runs if STALENESS_KEY in run]

@@ -71,11 +71,13 @@ class Tuning:
         """The best combination of hyperparameters for each tuned method, by the method's label."""
         best: dict[str, TuningResult] = {}
         for point in self.grid_points:
-            if point.label not in best or self._get_score(point) > self._get_score(best[point.label]):
+            if point.label not in best or self._compute_ranking_score(point) > self._compute_ranking_score(
+                best[point.label]
+            ):
                 best[point.label] = point
         return best
 
-    def _get_score(self, point: TuningResult) -> float:
+    def _compute_ranking_score(self, point: TuningResult) -> float:
         mean = sum(point.results) / len(point.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
@@ -93,17 +95,20 @@ class Tuning:
         )
 
     def describe_point(self, point: TuningResult) -> str:
-        """Return a note on a hyperparameter combination: whether it was picked, and if it lies at the grid's edge."""
+        """Return a table note that says whether grid search picked a hyperparameter combination.
+
+        The note also says if the combination has the smallest or largest value tried for a hyperparameter.
+        """
         if self.best_by_method[point.label] is not point:
             return ""
-        if self._get_score(point) == float("-inf"):
+        if self._compute_ranking_score(point) == float("-inf"):
             return "picked, although every setting had an unfinished run"
         edges = self.find_keys_at_grid_edge(point)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
     def criterion_text(self) -> str:
-        """A description of the tuning metric and the data it was measured on."""
+        """Text that names the metric by which hyperparameters were chosen, and the data on which it was measured."""
         on = (
             "the objective itself"
             if self.validation_fraction is None
@@ -131,7 +136,7 @@ class Tuning:
                 point.label,
                 *(format_axis_value(point.values[key]) if key in point.values else "" for key in keys),
                 format_with_interval(t_interval(list(point.results)))
-                if self._get_score(point) > float("-inf")
+                if self._compute_ranking_score(point) > float("-inf")
                 else "–",
                 self.describe_point(point),
             )

@@ -32,11 +32,11 @@ class LazyCommandGroup(click.Group):
         return list(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return the command, or None if the name is unknown."""
+        """Import and return the CLI subcommand with the given name, or None if there is no such subcommand."""
         if cmd_name not in self.table:
             return None
         module, function = self.table[cmd_name][0].split(":")
-        return _build_command(cmd_name, getattr(import_module(module), function))
+        return _build_click_command(cmd_name, getattr(import_module(module), function))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -61,14 +61,14 @@ class LazyCommandGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, text) in self.table.items()])
 
 
-class _PlainCommand(TyperCommand):
+class _PlainTextHelpCommand(TyperCommand):
     """A command with plain-text help.
 
     Typer escapes brackets for Rich, and newer versions of Click drop the help of arguments. This class undoes both.
     """
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Call the command, after rejecting path arguments that the operating system cannot accept."""
+        """Run the CLI command, after rejecting path arguments that the operating system cannot accept."""
         problems = []
         for parameter in self.get_params(ctx):
             path = ctx.params.get(parameter.name or "")
@@ -104,12 +104,12 @@ class _PlainCommand(TyperCommand):
     examples: Sequence[str] = ()
 
 
-def _build_command(name: str, function: Callable[..., Any]) -> click.Command:
+def _build_click_command(name: str, function: Callable[..., Any]) -> click.Command:
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
     text, _, examples = (getdoc(function) or "").partition("\n\nExamples\n--------\n")
-    app.command(name, cls=_PlainCommand, help=text)(function)
+    app.command(name, cls=_PlainTextHelpCommand, help=text)(function)
     command = typer.main.get_command(app)
-    assert isinstance(command, _PlainCommand)
+    assert isinstance(command, _PlainTextHelpCommand)
     command.examples = examples.splitlines()
     annotations = get_annotations(function, eval_str=True)
     argument_infos = {

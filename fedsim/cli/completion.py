@@ -22,8 +22,8 @@ _CURRENT_SHELL = "current"
 def build_completion_options() -> list[click.Option]:
     """Return the Click options `--install-completion` and `--show-completion`, which take an optional shell name."""
     return [
-        _build_option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
-        _build_option("--show-completion", "Print the completion script."),
+        _build_completion_option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
+        _build_completion_option("--show-completion", "Print the completion script."),
     ]
 
 
@@ -38,7 +38,7 @@ def print_requested_completions(commands: click.Command) -> int | None:
     return shell_complete(commands, {}, "fedsim", COMPLETION_VARIABLE, request)
 
 
-def _build_option(name: str, text: str) -> click.Option:
+def _build_completion_option(name: str, text: str) -> click.Option:
     return click.Option(
         [name],
         type=click.Choice([*SHELLS, _CURRENT_SHELL]),
@@ -47,12 +47,12 @@ def _build_option(name: str, text: str) -> click.Option:
         is_eager=True,
         expose_value=False,
         metavar="[SHELL]",
-        callback=_handle_option,
+        callback=_install_or_show_completion,
         help=text,
     )
 
 
-def _handle_option(ctx: click.Context, option: click.Parameter, shell: Any) -> None:
+def _install_or_show_completion(ctx: click.Context, option: click.Parameter, shell: Any) -> None:
     if shell is None or ctx.resilient_parsing:
         return
     from typer.completion import install_callback, show_callback

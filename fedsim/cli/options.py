@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Device(StrEnum):
-    """The values of `engine.device`."""
+    """The choices of the `--device` option, which selects the hardware for training by setting `engine.device`."""
 
     cpu = "cpu"
     cuda = "cuda"

@@ -56,15 +56,15 @@ def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
             f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE_AXIS}; got {format_value(text)}"
         )
     if ".." in values_text:
-        return _parse_range(option, key, values_text, count)
+        return _parse_axis_range(option, key, values_text, count)
     values = parse_yaml_text(f"[{values_text}]")
     if not isinstance(values, list):
         raise ScenarioError(f"{option} {text}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
-    return _build_axis(option, key, values)
+    return _build_axis_from_values(option, key, values)
 
 
 def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> PhaseAxis:
-    """Build an axis of a phase map from text such as `client.lr=0.01..1`, or from a mapping {scenario key: values}."""
+    """Build one axis of a 2-D grid of settings from text such as `client.lr=0.01..1`, or from {key: values}."""
     if isinstance(given, str):
         return parse_axis(option, given, count)
     if len(given) != 1:
@@ -74,11 +74,14 @@ def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> Phase
         return parse_axis(option, f"{key}={values}", count)
     if not isinstance(values, Iterable):
         raise ScenarioError(f"{option} {key}: give a list or a range of values, got {format_value(values)}")
-    return _build_axis(option, key, [convert_to_yaml_value(value, key) for value in values])
+    return _build_axis_from_values(option, key, [convert_to_yaml_value(value, key) for value in values])
 
 
-def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
-    """Return an axis of `count` values in a range, rounded to three significant digits."""
+def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
+    """Return a grid axis with `count` values of a setting, taken from a range such as `0.1..10`.
+
+    The values are rounded to three significant digits.
+    """
     match = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
     ends = [parse_yaml_text(part) for part in match.groups()[:2]] if match else []
     numbers = [end for end in ends if isinstance(end, int | float) and not isinstance(end, bool) and isfinite(end)]
@@ -100,13 +103,15 @@ def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     fractional = [float(f"{value:.3g}") for value in values[:-1]] + [float(last)]  # The last value is not rounded.
     if isinstance(first, int) and isinstance(last, int):
         # Nearby values may round to the same integer, so remove duplicates.
-        integer_axis = _build_axis(option, key, list(dict.fromkeys(round(value) for value in values)), is_logarithmic)
+        integer_axis = _build_axis_from_values(
+            option, key, list(dict.fromkeys(round(value) for value in values)), is_logarithmic
+        )
         return replace(integer_axis, unrounded_values=tuple(dict.fromkeys(fractional)))
-    return _build_axis(option, key, fractional, is_logarithmic)
+    return _build_axis_from_values(option, key, fractional, is_logarithmic)
 
 
 def allow_fractional_values(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
-    """Undo the rounding of a phase map's axis values to integers, if its scenario key accepts fractions.
+    """Undo the rounding of a range of hyperparameter values to integers, if that hyperparameter accepts fractions.
 
     A range with integer ends, such as `0..1`, is first parsed as a range of integers.
     """
@@ -125,7 +130,7 @@ def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
     return True
 
 
-def _build_axis(option: str, key: str, values: list[Any], is_logarithmic: bool = False) -> PhaseAxis:
+def _build_axis_from_values(option: str, key: str, values: list[Any], is_logarithmic: bool = False) -> PhaseAxis:
     section = key.partition(".")[0]
     if section not in AXIS_SECTIONS:
         raise ScenarioError(

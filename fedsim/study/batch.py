@@ -103,7 +103,10 @@ class PlannedRun:
 
 
 def _can_use_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
-    """Return whether a run trains on a local GPU and leaves the choice of worker processes and resources to fedsim."""
+    """Return whether a run trains on this machine's GPU without specifying its worker processes or their resources.
+
+    fedsim is then free to choose the GPU and the process for the run.
+    """
     if isinstance(engine, RayEngine) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
@@ -170,7 +173,7 @@ def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> 
 
 
 def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) -> str:
-    """Return a short hash of a scenario's sections, apart from its name and the destination of its metrics.
+    """Return a short hash of a scenario's settings, ignoring its name and where its metrics are logged.
 
     >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
     True
@@ -234,7 +237,7 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     with suppress(*METADATA_ERRORS):
         frozen = RunMetadata.read(folder).frozen
     if frozen is not None:
-        _check_frozen_weights(folder, frozen, planned)
+        _check_frozen_weights_unchanged(folder, frozen, planned)
     try:
         summary = read_summary(folder)
     except ValueError:  # The file is not JSON, so fedsim did not write it.
@@ -271,8 +274,8 @@ def split_finished_runs(
     return finished, jobs
 
 
-def _check_frozen_weights(folder: Path, stored: FrozenWeightsHash, planned: PlannedRun) -> None:
-    """Build the model of a planned run, and compare its frozen weights with those of the stored run."""
+def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, planned: PlannedRun) -> None:
+    """Check that a model's frozen (non-trainable) weights equal those of a saved run, before that run is reused."""
     # Imported here, because only models with frozen weights need PyTorch in this process.
     from fedsim.engine.experiment import build_experiment
     from fedsim.engine.run.frozen_weights import check_frozen_weights
@@ -300,10 +303,10 @@ def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
         same = (run for run in stored if run.has_label(planned))
         return next((run.metadata for run in same if run.metadata.inputs is None or run.has_settings(planned)), None)
 
-    return [_explain_rerun(previous(run), run) for run in plan]
+    return [_explain_why_run_is_repeated(previous(run), run) for run in plan]
 
 
-def _explain_rerun(note: RunMetadata | None, planned: PlannedRun) -> str:
+def _explain_why_run_is_repeated(note: RunMetadata | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
     if not used_same_objects(note.run, planned.scenario):
@@ -383,7 +386,7 @@ class SequentialRunner:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._close_session()
+        self._close_ray_session()
 
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> ClientData:
         """Return a scenario's data, reusing the previous run's if it is the same."""
@@ -445,7 +448,7 @@ class SequentialRunner:
             run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
-                self._close_session()  # The next run opens a new session.
+                self._close_ray_session()  # The next run opens a new session.
             summary = read_summary(folder)
             status = "diverged" if isinstance(error, NonFiniteError) else "failed"
             return RunResult(folder, status, summary, error.exit_code, str(error))
@@ -471,7 +474,7 @@ class SequentialRunner:
             "destination": final_folder,
         }
         exists = (folder / SCENARIO_FILE).exists()
-        if exists and not overwrite and _used_same_objects(folder, scenario):
+        if exists and not overwrite and _run_used_same_plugin_objects(folder, scenario):
             try:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
@@ -498,17 +501,17 @@ class SequentialRunner:
         if self._session is None or self._session[0] != engine.address:
             from fedsim.backends.ray.session import open_ray_session
 
-            self._close_session()  # A process can have only one Ray session.
+            self._close_ray_session()  # A process can have only one Ray session.
             opened = self._stack.enter_context(open_ray_session(engine.address, self._max_hosts))
             self._session = (engine.address, opened)
         return self._session[1]
 
-    def _close_session(self) -> None:
+    def _close_ray_session(self) -> None:
         self._session = None
         self._stack.close()
 
 
-def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
+def _run_used_same_plugin_objects(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
     try:
         return used_same_objects(RunMetadata.read(folder).run, scenario)

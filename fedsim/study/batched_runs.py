@@ -30,26 +30,26 @@ class BatchedRuns:
         self._batcher = LaneBatcher()
 
     def run_all(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
-        """Start queued runs up to the memory budget, and run them to completion. Return their memory use in bytes."""
+        """Train as many queued runs together as fit in the RAM budget, to their end. Return their RAM use in bytes."""
         footprints: dict[int, int] = {}
         try:
             while queue and sum(footprints.values()) < budget_bytes:
                 number, run = queue.popleft()
                 self._runs[number] = run
-                self._resume(number, run.__next__)
+                self._resume_paused_run(number, run.__next__)
                 if number in self._waiting:
                     footprints |= self._waiting[number].grid.predicted_memory
             while self._waiting:
                 self._train_one_round()
         except KeyboardInterrupt as stop:
-            self._stop_unfinished(stop)
+            self._stop_unfinished_runs(stop)
             raise
         except BrokenPipeError:  # The parent process has stopped reading results.
-            self._stop_unfinished(Stopped(SIGTERM))
+            self._stop_unfinished_runs(Stopped(SIGTERM))
             raise
         return sum(footprints.values())
 
-    def _resume(self, number: int, step: ResumeRun) -> None:
+    def _resume_paused_run(self, number: int, step: ResumeRun) -> None:
         """Let one paused run continue until it needs its next round of local training, or until it ends."""
         self._waiting.pop(number, None)
         try:
@@ -58,7 +58,10 @@ class BatchedRuns:
             self._on_result(number, end.value)
 
     def _train_one_round(self) -> None:
-        """Train the clients of all paused runs in shared batches, and let each run continue with the results."""
+        """Do one round of local training for several runs at once, with their clients in shared vectorized batches.
+
+        Each run has paused before its local training, and continues with the results.
+        """
         tasks: dict[int, list[StartedTask]] = {}
         lanes: list[Lane] = []
         first_lane: dict[int, int] = {}
@@ -67,7 +70,7 @@ class BatchedRuns:
                 # Runs with their own hosts are collected below.
                 tasks[number] = pending.grid.begin_tasks(pending.sent) if isinstance(pending.grid, SerialGrid) else []
             except Exception as error:
-                self._record_failure(number, error)
+                self._record_run_failure(number, error)
                 continue
             first_lane[number] = len(lanes)
             lanes += collect_lanes(tasks[number])
@@ -86,17 +89,17 @@ class BatchedRuns:
                 else:
                     collected[number] = pending.grid.collect(pending.sent)
             except Exception as error:
-                self._record_failure(number, error)
+                self._record_run_failure(number, error)
         # Computing all sums before all server steps makes better use of the CPU caches.
         for number in list(collected):
-            self._resume(number, partial(self._runs[number].send, collected.pop(number)))
+            self._resume_paused_run(number, partial(self._runs[number].send, collected.pop(number)))
 
-    def _record_failure(self, number: int, error: Exception) -> None:
+    def _record_run_failure(self, number: int, error: Exception) -> None:
         run = self._runs[number]
-        self._resume(number, lambda: run.throw(error))
+        self._resume_paused_run(number, lambda: run.throw(error))
 
-    def _stop_unfinished(self, stop: KeyboardInterrupt) -> None:
-        """Make every unfinished run save its state and stop."""
+    def _stop_unfinished_runs(self, stop: KeyboardInterrupt) -> None:
+        """Make every unfinished run in a group of jointly trained runs save its state and stop."""
         # Include runs that are not waiting, since a signal can arrive while one is resumed. Finished runs ignore this.
         for run in self._runs.values():
             try:

@@ -88,9 +88,9 @@ def compare(
     """
     tuned_keys = [] if tune is None else [*tune.axes, *map(replace_key_aliases, tune.axes)]
     compared = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
-    scenarios = _build_scenarios(scenario, compared)
+    scenarios = _build_compared_scenarios(scenario, compared)
     rules = {label: run.strategy for label, run in scenarios.items()}
-    baseline_label = _find_baseline(baseline, rules)
+    baseline_label = _find_baseline_strategy(baseline, rules)
     seed_list = resolve_seeds(seeds, scenario.seed)
     target_problem = (
         None
@@ -127,7 +127,7 @@ def compare(
         runs = [run for _, run in plan]
         finished, jobs = split_finished_runs(folder, runs, overwrite=overwrite)
         if jobs and not validate_runs_in_worker(runs[: len(scenarios)], jobs, parallel, signals, REPORT_LIBRARIES):
-            _validate_with_data(runner, seed_list[0], scenarios, input_hashes)
+            _validate_scenarios_with_data(runner, seed_list[0], scenarios, input_hashes)
         rerun_reasons = explain_reruns(folder, runs)
         results: dict[int, ComparedRun] = {}
         next_to_report = 0
@@ -160,7 +160,7 @@ def compare(
         entries = [results[index] for index in range(len(plan))]
         strategy_labels = [label for label, run in compared.items() if not isinstance(run, Variant)]
         if scenario.buffered_server is None:  # A buffered schedule also depends on how much a strategy sends.
-            _assert_same_schedules([entry for entry in entries if entry.label in strategy_labels])
+            _assert_same_client_availability([entry for entry in entries if entry.label in strategy_labels])
         notes = _describe_setting_differences(
             scenarios,
             input_hashes,
@@ -213,7 +213,7 @@ def parse_target(text: str) -> Target:
     return Target(metric.strip(), number)
 
 
-def _find_baseline(requested: str | None, rules: Mapping[str, Any]) -> str:
+def _find_baseline_strategy(requested: str | None, rules: Mapping[str, Any]) -> str:
     """Return the label of the baseline strategy, given its label or unique name. The default is the first strategy."""
     if requested is None or requested in rules:
         return requested or next(iter(rules))
@@ -247,7 +247,7 @@ def _describe_setting_differences(
     entries: Sequence[ComparedRun],
     reference: str,
 ) -> dict[str, str]:
-    """Return a note, such as "different data", for each compared variant whose setting differs from `reference`.
+    """Return a note, such as "different data", for each compared method whose conditions differ from `reference`.
 
     The actual participants are compared too: a variant that sends more data or trains longer may lose other clients to
     a deadline.
@@ -257,9 +257,9 @@ def _describe_setting_differences(
         scenario.devices is None and scenario.faults is None and scenario.on_client_error == "fail"
         for scenario in scenarios.values()
     )
-    shared, notes = _hash_shared_sections(scenarios[reference], input_hashes[reference]), dict[str, str]()
+    shared, notes = _hash_shared_scenario_sections(scenarios[reference], input_hashes[reference]), dict[str, str]()
     for label, scenario in scenarios.items():
-        hashes = _hash_shared_sections(scenario, input_hashes[label])
+        hashes = _hash_shared_scenario_sections(scenario, input_hashes[label])
         differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
         if any(
@@ -271,7 +271,7 @@ def _describe_setting_differences(
     return notes
 
 
-def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> dict[str, str]:
+def _hash_shared_scenario_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> dict[str, str]:
     """Return a hash of each scenario section that a fair comparison keeps equal, such as the data and the model."""
     settings = to_mapping(scenario)
     settings["task"] = {"loss": (settings.get("task") or {}).get("loss")}  # Extra metrics do not affect training.
@@ -287,7 +287,7 @@ def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> 
     }
 
 
-def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
+def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
     scenarios, errors = {}, []
     for label, rule in rules.items():
         try:
@@ -299,7 +299,7 @@ def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, 
     return scenarios
 
 
-def _validate_with_data(
+def _validate_scenarios_with_data(
     runner: SequentialRunner,
     seed: int,
     scenarios: Mapping[str, Scenario],
@@ -320,7 +320,7 @@ def _validate_with_data(
         raise merge_errors(errors)
 
 
-def _assert_same_schedules(entries: Sequence[ComparedRun]) -> None:
+def _assert_same_client_availability(entries: Sequence[ComparedRun]) -> None:
     """Assert that all strategies saw the same client availability for the same seed and number of rounds."""
     hashes: dict[tuple[int, int], str] = {}
     for entry in entries:

@@ -118,31 +118,31 @@ def check(text: str, folder: str | None = None) -> CheckReport:
     folder = folder or os.getcwd()
     parsed = parse_strategies(text)
     if len(parsed) != 1:
-        raise ScenarioError(f"{text}: names several components; check one at a time")
+        raise ScenarioError(f"{text}: names several strategies or plugins; pass only one to `fedsim check`")
     ((name, option_texts),) = parsed
     options = {key: parse_yaml_text(value) for key, value in option_texts.items()}
-    kind, subject, checks = _resolve_component(name, options, folder)
+    kind, subject, checks = _find_component_and_checks(name, options, folder)
     return CheckReport(text, kind, tuple(_run_checks(checks, subject)))
 
 
-def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Check]]:
-    """Return the kind of component that a name refers to, the component itself, and its checks."""
-    extension_point = _find_extension_point(name, folder)
+def _find_component_and_checks(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Check]]:
+    """Return the kind, the object and the conformance checks for a name given to `fedsim check`, such as a strategy."""
+    extension_point = _find_plugin_category(name, folder)
     if isinstance(extension_point, PluginRef):
-        return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_CHECKS
+        return "Flower strategy", _make_flower_strategy_factory(extension_point, options), FLOWER_CHECKS
     if extension_point is PROCESSES:
-        scenario = _build_scenario(
+        scenario = _build_test_scenario(
             {**RULE_TEST_SCENARIO, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder
         )
         return "process", scenario.participation.process, PARTICIPATION_CHECKS
     if extension_point is CODECS:
         uplink = {"codec": name, **options}
-        return "codec", _build_scenario({**TRAINING_TEST_SCENARIO, "uplink": uplink}, folder).uplink, CODEC_CHECKS
+        return "codec", _build_test_scenario({**TRAINING_TEST_SCENARIO, "uplink": uplink}, folder).uplink, CODEC_CHECKS
     if extension_point is WORK:
         client = {**TRAINING_TEST_SCENARIO["client"], "work": {"name": name, **options}}
         return (
             "local work",
-            _build_training_fixture(_build_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)),
+            _build_training_check_inputs(_build_test_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)),
             LOCAL_TRAINING_CHECKS,
         )
     block: dict[str, Any] = {"name": name, **options}
@@ -156,7 +156,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
         return "Flower strategy", partial(builtin.build_strategy, rule), FLOWER_CHECKS
     if not isinstance(rule, Rule):
         reason = "has no server model" if rule.rule is None else "has several server models"
-        raise ScenarioError(f"{name}: {reason}; only strategies with exactly one server model can be checked")
+        raise ScenarioError(f"{name}: {reason}; `fedsim check` supports only strategies with one global model")
     return (
         "rule",
         rule,
@@ -164,8 +164,11 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     )
 
 
-def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
-    """Return the plugin category (strategy, codec, ...) of a name, or its reference if it is a Flower strategy."""
+def _find_plugin_category(name: str, folder: str) -> ExtensionPoint | PluginRef:
+    """Return the plugin category (strategy, codec, ...) of a name given to `fedsim check`.
+
+    For a Flower strategy, return the parsed plugin reference, such as `./file.py:Name`, instead.
+    """
     known: dict[str, ExtensionPoint] = dict.fromkeys(participation.get_catalog(), PROCESSES)
     known |= dict.fromkeys((*strategies.get_catalog(), *corrections.get_catalog()), RULES)
     known |= {entry: CODECS for entry in codecs() if entry not in known}
@@ -203,7 +206,7 @@ def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
     return PROCESSES if has_cohort or inspect.isroutine(target) else RULES
 
 
-def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
+def _make_flower_strategy_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
     """Return a function that creates the user's Flower strategy."""
     if not isinstance(plugin_ref.target, type):
         raise ScenarioError(
@@ -230,7 +233,7 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
     return factory
 
 
-def _build_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
+def _build_test_scenario(mapping: Mapping[str, Any], folder: str) -> Scenario:
     """Build and validate a scenario for the conformance checks. Errors point to the command line, not to a file."""
     try:
         return from_dict(mapping, folder=folder)
@@ -243,14 +246,14 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
     errors: list[ScenarioError] = []
     for settings in FALLBACK_SETTINGS:
         try:
-            return _build_scenario({**RULE_TEST_SCENARIO, **settings, "strategy": dict(block)}, folder)
+            return _build_test_scenario({**RULE_TEST_SCENARIO, **settings, "strategy": dict(block)}, folder)
         except ScenarioError as error:
             errors.append(error)
     # The scenario with the fewest problems shows the ones that the rule itself causes.
     raise min(errors, key=lambda error: len(error.problems) or 1)
 
 
-def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
+def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
     from fedsim.clients.custom.kernel import CustomWorkInputs
     from fedsim.clients.custom.states import deserialize_state, serialize_state
@@ -305,7 +308,7 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
 
 
 def bind_check(run_check: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Check:
-    """Return a conformance check with its scenario argument filled in. It keeps its name and docstring."""
+    """Return a conformance check function with its scenario argument filled in, keeping its name and docstring."""
     return update_wrapper(partial(run_check, scenario), run_check)
 
 
@@ -322,14 +325,14 @@ def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]
         except ScenarioError as error:
             verdict = not_applicable(name, f"the component rejects this check's scenario: {_summarize_error(error)}")
         except FedsimError as error:
-            verdict = _build_failure_verdict(name, _summarize_error(error), failures)
+            verdict = _build_failed_check_result(name, _summarize_error(error), failures)
         except Exception as error:
-            verdict = _build_failure_verdict(name, format_error(error), failures)
+            verdict = _build_failed_check_result(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
         yield CheckOutcome(name, text, outcome, verdict.observed)
 
 
-def _build_failure_verdict(name: str, text: str, failures: set[str]) -> Verdict:
+def _build_failed_check_result(name: str, text: str, failures: set[str]) -> Verdict:
     if text in failures:
         return not_applicable(name, "the same error as above")
     failures.add(text)

@@ -65,9 +65,10 @@ def _stop_fork_server() -> None:
 
 @contextmanager
 def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
-    """Start the fork server early, while a scenario is being read, if the number of seeds will need worker processes.
+    """Start the fork server that creates worker processes early, so that it starts up while the scenario loads.
 
-    If the scenario is rejected, the server is ended at once, because it would keep the command's pipes open.
+    It starts only if the number of seeds will need workers. If the scenario is rejected, the server is ended at once,
+    because it would keep the command's pipes open.
     """
     early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART
     if early and count_worker_processes(requested, MIN_ROUNDS_FOR_WORKERS, trains_in_process=True) > 1:

@@ -73,10 +73,10 @@ def build_personal_variants(methods: str | Iterable[str]) -> list[CommandLineVar
     except ScenarioError as error:
         raise ScenarioError("--personal: write method or method:option=value, as in fedper,apfl:alpha=0.5") from error
     listed += [(name, {}) for name in (LOCAL, FINETUNE) if all(name != given for given, _ in listed)]
-    return [_build_variant(name, options) for name, options in listed]
+    return [_build_personalization_variant(name, options) for name, options in listed]
 
 
-def _build_variant(name: str, options: dict[str, str]) -> CommandLineVariant:
+def _build_personalization_variant(name: str, options: dict[str, str]) -> CommandLineVariant:
     variant = PersonalVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
     values = {key: parse_yaml_text(value) for key, value in options.items()}
     if name == FINETUNE:

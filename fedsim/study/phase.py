@@ -59,16 +59,21 @@ def load_phase_scenario(
         if scenario.compare is None and not variants:
             scenario = load_with_strategies(source, DEFAULT_STRATEGIES, overrides)
     except ScenarioError as error:
-        raise _rename_options_in_error(error, {"--strategies": "--family"}) from None
+        raise _point_error_to_cli_options(error, {"--strategies": "--family"}) from None
     if variants:
-        text = "which changes the setting; a phase diagram compares only strategies"
-        raise ScenarioError(f"--family: {variants[0].name} is a variant, {text}")
+        raise ScenarioError(
+            f"--family: {variants[0].name} changes scenario settings other than the strategy, but `fedsim phase` "
+            "compares only strategies; remove it from the list"
+        )
     return scenario
 
 
 @dataclass(frozen=True)
-class _PhaseRunner:
-    """The output folder and execution options for a phase diagram's runs."""
+class _PhaseDiagramRunner:
+    """Executes the runs that `fedsim phase` needs to compare strategies over a 2-D grid of settings.
+
+    It holds their output folder and execution options.
+    """
 
     folder: Path
     parallel: int | None
@@ -147,16 +152,16 @@ def phase(
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = allow_fractional_values(x, scenario), allow_fractional_values(y, scenario)
-    rules = _relabel_strategies(get_compared_entries(scenario))
+    rules = _add_varied_option_to_labels(get_compared_entries(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
-    settings = _build_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
+    settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
     plan = [
         PlannedRun.from_scenario(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(setting, seed=seed))
         for (column, row), setting in settings.items()
         for seed in seeds
     ]
     with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan, initial_runs=plan) as folder:
-        runner = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
+        runner = _PhaseDiagramRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
         results = runner.run_all(plan, "trajectories")
         tags = dict(zip(rules, build_strategy_labels(list(rules.values())), strict=True))
         cells = []
@@ -167,10 +172,10 @@ def phase(
         failed = _select_failed_runs(results)
         phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
         write_phase_files(phase_map)  # Save the map now, in case the border trials are interrupted.
-        pairs = _select_evenly(find_border_cells(cells), trials)
+        pairs = _select_evenly_spaced_items(find_border_cells(cells), trials)
         if pairs:
             plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
-            validations, trial_results = _validate_border_cells(runner, pairs, plain, rules, seeds)
+            validations, trial_results = _test_predictions_by_training(runner, pairs, plain, rules, seeds)
             phase_map = replace(
                 phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
             )
@@ -178,7 +183,7 @@ def phase(
     return phase_map
 
 
-def _build_cell_scenarios(
+def _build_grid_cell_scenarios(
     scenario: Scenario,
     x: PhaseAxis,
     y: PhaseAxis,
@@ -186,9 +191,9 @@ def _build_cell_scenarios(
     rules: Sequence[Any],
     probes: int,
 ) -> dict[tuple[int, int], Scenario]:
-    """Return the scenario for each cell of a phase map's grid, with bias and variance estimation turned on.
+    """Return a scenario for each cell in a 2-D grid of settings, with bias and variance estimation turned on.
 
-    Raises ScenarioError with the first problem of each key.
+    Raises ScenarioError with the first problem of each invalid scenario key.
     """
     family = [serialize_config_value(rule) for rule in rules]
     scenarios: dict[tuple[int, int], Scenario] = {}
@@ -205,7 +210,7 @@ def _build_cell_scenarios(
                 f"--set {key}=": f"{option} {key}="
                 for option, (key, _) in zip(("--x", "--y"), axis_values, strict=True)
             }
-            renamed_error = _rename_options_in_error(
+            renamed_error = _point_error_to_cli_options(
                 error, names | {"--set compare=": "--family", "--set probe=": "--family"}
             )
             # Reversed, so that the first problem of each key is kept.
@@ -225,11 +230,11 @@ def _build_cell_scenarios(
     return scenarios
 
 
-def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
+def _add_varied_option_to_labels(rules: Mapping[str, Any]) -> dict[str, Any]:
     """Relabel strategies that differ in one option, so that each label shows its value, even if it is the default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> list(_relabel_strategies({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
+    >>> list(_add_varied_option_to_labels({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
     ['fedstale:beta=0.5', 'fedstale:beta=1']
     """
     relabeled = {}
@@ -245,8 +250,8 @@ def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
     return relabeled
 
 
-def _rename_options_in_error(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Return a copy of a scenario error whose problems point to the command-line options of `fedsim phase`.
+def _point_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
+    """Return a copy of a scenario error that names the `fedsim phase` options at fault, such as `--family`.
 
     `names` maps the start of a problem's source to the option that replaces it. If that option ends in `=`, the rest of
     the source is kept as its value.
@@ -267,9 +272,9 @@ def _rename_options_in_error(error: ScenarioError, names: Mapping[str, str]) -> 
 
 
 def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateErrors]:
-    """Return each strategy's squared bias and variance in one cell, relative to the full-participation update.
+    """Return the squared bias and the variance of each strategy's update in one cell of a grid of settings.
 
-    Closed-form values are used where they exist.
+    The values are relative to the full-participation update. Closed-form values are used where they exist.
     """
     bias2, variance = (np.full((len(tags), len(runs)), np.nan) for _ in range(2))
     for seed, run in enumerate(runs):
@@ -296,7 +301,7 @@ def _sum_probe_metrics(run: RunResult) -> Mapping[str, float]:
     return sums
 
 
-def _select_evenly(items: Sequence[Any], limit: int | None) -> list[Any]:
+def _select_evenly_spaced_items(items: Sequence[Any], limit: int | None) -> list[Any]:
     """Return at most `limit` items at evenly spaced positions of a list, or all items if `limit` is None."""
     if limit is None or len(items) <= limit:
         return list(items)
@@ -309,14 +314,17 @@ def build_full_participation_scenario(setting: Scenario) -> Scenario:
     return replace(setting, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
-def _validate_border_cells(
-    runner: _PhaseRunner,
+def _test_predictions_by_training(
+    runner: _PhaseDiagramRunner,
     pairs: Sequence[tuple[PhaseCell, str, str]],
     settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
 ) -> tuple[list[PredictionCheck], list[RunResult]]:
-    """Test a phase map by training: in each border cell, run both competing strategies and full participation."""
+    """Test the predicted best strategy by training, in the grid cells whose neighbor has a different best strategy.
+
+    Each such cell runs both strategies, and a reference with full participation.
+    """
     plan: dict[str, PlannedRun] = {}
 
     def add_runs(label_prefix: str, scenario: Scenario) -> list[str]:
@@ -339,7 +347,7 @@ def _validate_border_cells(
     results = dict(zip(plan, runner.run_all(list(plan.values()), "trials at the borders"), strict=True))
     validations = []
     for (cell, better, other), (full_keys, both) in zip(pairs, keys_by_pair, strict=True):
-        names = _list_trainable_names(settings[cell.column, cell.row])
+        names = _list_trainable_array_names(settings[cell.column, cell.row])
         targets = [_load_final_model(results[key], names) for key in full_keys]
         distances, losses = [], []
         for keys in both:
@@ -350,8 +358,11 @@ def _validate_border_cells(
     return validations, list(results.values())
 
 
-def _list_trainable_names(setting: Scenario) -> frozenset[str] | None:
-    """Return the names of a custom model's trainable parameters and buffers. None means all arrays."""
+def _list_trainable_array_names(setting: Scenario) -> frozenset[str] | None:
+    """Return the names of a custom model's trainable parameters and buffers.
+
+    The result is None for a built-in model, which means that all its arrays count.
+    """
     if not setting.model.is_custom_module:
         return None
     layout = build_experiment(setting).trainer.layout

@@ -55,7 +55,10 @@ class ResourceRequirement:
 
 @dataclass(frozen=True)
 class TrialTimings:
-    """The seconds that a short trial run took to start, run a round, evaluate, and estimate bias and variance."""
+    """The timings, in seconds, of the short run from which `fedsim plan` estimates a full run's duration.
+
+    They cover startup, one round, one evaluation, and one estimate of the update's bias and variance.
+    """
 
     rounds: int
     startup_s: float
@@ -90,7 +93,7 @@ class RunEstimate:
 
     @property
     def total_s(self) -> float | None:
-        """The estimated total duration in seconds, or None if no trial rounds were run."""
+        """The estimated duration of the whole run in seconds, or None if no rounds were timed to base it on."""
         if self.timings is None:
             return None
         probes = self.scenario.rounds // self.scenario.probe.every if self.scenario.probe else 0
@@ -157,7 +160,7 @@ def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
     """Estimate how many clients take part per round, ignoring clients that miss a deadline or crash."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     if experiment.scenario.buffered_server is not None:
-        sizes = _summarize_arrivals(experiment).buffer_sizes
+        sizes = _summarize_async_update_arrivals(experiment).buffer_sizes
         return CohortSizes(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
@@ -175,7 +178,7 @@ def estimate_cohort_sizes(experiment: Experiment) -> CohortSizes:
     )
 
 
-def _summarize_arrivals(experiment: Experiment) -> ArrivalSummary:
+def _summarize_async_update_arrivals(experiment: Experiment) -> ArrivalSummary:
     server = experiment.scenario.buffered_server
     assert server is not None
     return summarize_arrivals(
@@ -183,11 +186,11 @@ def _summarize_arrivals(experiment: Experiment) -> ArrivalSummary:
     )
 
 
-def _list_async_requirements(experiment: Experiment) -> Iterator[ResourceRequirement]:
+def _list_async_memory_needs(experiment: Experiment) -> Iterator[ResourceRequirement]:
     """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
     if experiment.scenario.buffered_server is None:
         return
-    summary, layout = _summarize_arrivals(experiment), experiment.trainer.layout
+    summary, layout = _summarize_async_update_arrivals(experiment), experiment.trainer.layout
     sampled = f"at most, in the first {len(summary.buffer_sizes):,} steps"
     note = f"{summary.max_model_versions:,} versions x {4 * layout.total_size:,} bytes {sampled}"
     yield ResourceRequirement("model versions", summary.max_model_versions * 4 * layout.total_size, "ram", note)
@@ -217,7 +220,7 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
     if need is not None:
         note = f"{need.num_clients:,} participating clients x {need.bytes_per_client:,} bytes"
         yield ResourceRequirement("stored client state", need.total_bytes, need.tier, note)
-    in_flight = list(_list_async_requirements(experiment))
+    in_flight = list(_list_async_memory_needs(experiment))
     yield from in_flight
     if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
         hosts = scenario.count_hosts(population.num_clients)
@@ -271,7 +274,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
 
 
 class _MetricCollector(Sink):
-    """A sink that collects the trial run's metrics in memory."""
+    """A metrics sink that keeps in memory the metrics of the short run that `fedsim plan` uses to measure speed."""
 
     def __init__(self) -> None:
         self._values: list[Mapping[str, float]] = []
@@ -280,5 +283,5 @@ class _MetricCollector(Sink):
         self._values += [event.values for event in events if isinstance(event, RoundDone | Evaluated)]
 
     def get_values(self, metric: str) -> list[float]:
-        """Return all values of a metric that the trial run reported, in order."""
+        """Return all values of one metric, in order, from the short run that `fedsim plan` uses to measure speed."""
         return [values[metric] for values in self._values if metric in values]

@@ -23,7 +23,9 @@ from fedsim.study.verify import SavedState, VerificationResult
 
 
 def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
-    """Rebuild a zeroth-order run's model from the scalars in scalars.csv, and compare it with the stored model.
+    """Rebuild the model of a zeroth-order (gradient-free) run without training, and compare it with the saved model.
+
+    In such a run, clients send a few scalars instead of update vectors, and scalars.csv records them.
 
     No client trains, and the run folder is not modified.
 
@@ -43,7 +45,9 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
     if not last or not digest:
         raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
     if rounds is not None and rounds < last:
-        raise ScenarioError(f"{folder}: a replay must cover all {last} rounds from the start; remove --rounds")
+        raise ScenarioError(
+            f"{folder}: --replay-scalars rebuilds the model from all {last} rounds of the run; remove --rounds"
+        )
     try:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:

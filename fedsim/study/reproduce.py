@@ -81,8 +81,10 @@ def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scena
         text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
     short = override(apply_quick_overrides(full), overrides) if overrides else apply_quick_overrides(full)
-    is_shortened = any(_format_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
-    problems = dict.fromkeys([*_check_claims(full, is_shortened), *_check_claims(short, is_shortened=True)])
+    is_shortened = any(_format_scenario_override(option).partition("=")[0].strip() == "rounds" for option in overrides)
+    problems = dict.fromkeys(
+        [*_find_invalid_claim_references(full, is_shortened), *_find_invalid_claim_references(short, is_shortened=True)]
+    )
     if problems:
         raise ScenarioError(list(problems))
     return short if quick else full
@@ -103,12 +105,12 @@ def read_card_section(path: Path) -> tuple[Card | None, str]:
     return (card if isinstance(card, Card) else None), str(to_plain_value(data)) if data is not None else ""
 
 
-def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
-    """Yield a problem for each strategy label or round in a paper's claims that the comparison will not produce.
+def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
+    """Yield an error for each paper claim that refers to a strategy or round that the experiment does not evaluate.
 
     A run that `--quick` or `--set rounds=...` has shortened may end before a claim's round. That claim is undecided.
     """
-    card, entries = _get_card(scenario), get_compared_entries(scenario)
+    card, entries = _get_scenario_card(scenario), get_compared_entries(scenario)
 
     def locate(key: str, message: str) -> Problem:
         assert scenario.origin is not None, "a card is read from a file"
@@ -133,12 +135,12 @@ def _check_claims(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
             if at > run.rounds and not is_shortened:
                 remedy = "choose an earlier round, or increase `rounds`"
                 yield locate(f"{section}.at", f"{label} ends after {run.rounds} rounds, before round {at}; {remedy}")
-            elif at < run.rounds and not _is_measured_in_round(run, claimed.metric, at):
+            elif at < run.rounds and not _is_metric_measured_in_round(run, claimed.metric, at):
                 remedy = f"choose a multiple of evaluate.every, which is {run.evaluate.every}, or change that key"
                 yield locate(f"{section}.at", f"{claimed.metric} is not evaluated in round {at}; {remedy}")
 
 
-def _is_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
+def _is_metric_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
     """Return False if `metric` comes from evaluating the model and the scenario does not evaluate in `round`."""
     is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
     needs_evaluation = metric in MAIN_METRICS or metric.startswith("test_") or is_per_client
@@ -146,7 +148,7 @@ def _is_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
     return not needs_evaluation or round % scenario.evaluate.every == 0 or round in extra_rounds
 
 
-def _get_card(scenario: Scenario) -> Card:
+def _get_scenario_card(scenario: Scenario) -> Card:
     assert scenario.card is not None, "read_card rejects a scenario without a card"
     return scenario.card
 
@@ -183,10 +185,10 @@ def reproduce(
     Stopped : the study was interrupted.
     """
     scenario = read_card(name_or_path, overrides, quick=quick)
-    card, name = _get_card(scenario), find_card(name_or_path).stem
+    card, name = _get_scenario_card(scenario), find_card(name_or_path).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
     seed_list = resolve_seeds(card.seeds if seeds is None else seeds, scenario.seed)
-    earlier_hours, began = _read_hours_spent(folder), monotonic()
+    earlier_hours, began = _read_previous_running_hours(folder), monotonic()
     comparison = compare(
         scenario,
         seeds=seed_list,
@@ -205,7 +207,7 @@ def reproduce(
     # Include the time of earlier calls if their runs were reused.
     reused_hours = earlier_hours if any(entry.outcome.was_reused for entry in comparison.entries) else 0.0
     changed = [
-        *map(_format_override, overrides),
+        *map(_format_scenario_override, overrides),
         *([] if seeds is None else [f"seeds {', '.join(map(str, seed_list))}"]),
     ]
     result = CardResult(
@@ -222,11 +224,11 @@ def reproduce(
     return result
 
 
-def _format_override(option: str | tuple[str, Any]) -> str:
+def _format_scenario_override(option: str | tuple[str, Any]) -> str:
     return option if isinstance(option, str) else f"{option[0]}={option[1]}"
 
 
-def _read_hours_spent(folder: Path) -> float:
+def _read_previous_running_hours(folder: Path) -> float:
     """Return the running time in hours that an earlier `fedsim reproduce` recorded in `folder`, or 0."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         return float(read_card_json(folder)["hours"]["spent"])
@@ -234,7 +236,10 @@ def _read_hours_spent(folder: Path) -> float:
 
 
 def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, str]:
-    """Return the SHA-256 of the dataset for each seed. A variant with its own data has the key "LABEL SEED"."""
+    """Return the SHA-256 hash of an experiment's dataset for each seed.
+
+    A compared method that uses different data has its own entries, with the key "LABEL SEED".
+    """
     with_own_data = {
         label: entry.scenario
         for label, entry in get_compared_entries(scenario).items()

@@ -22,11 +22,11 @@ UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}
 
 
 class PlannedRunProtocol(Protocol):
-    """The fields of a not yet started run that are needed to match it with a run stored by an earlier release."""
+    """The interface of a run that has not started, used to look for an equal run that an older fedsim saved."""
 
     @property
     def label(self) -> str:
-        """The label that starts the name of the run's folder."""
+        """The planned run's short label, which is used as the prefix of its output folder's name."""
 
     @property
     def scenario(self) -> Scenario:
@@ -65,10 +65,12 @@ class StoredRun:
             )
         except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
             return False
-        return matches_stored_config(self._add_legacy_memory_option(planned.scenario), stored, ignore=UNHASHED_SECTIONS)
+        return matches_stored_config(
+            self._adapt_scenario_to_legacy_run(planned.scenario), stored, ignore=UNHASHED_SECTIONS
+        )
 
-    def _add_legacy_memory_option(self, scenario: Scenario) -> Scenario:
-        """Adjust a planned scenario so that it matches a stored run that release 0.1 started and a later one resumed.
+    def _adapt_scenario_to_legacy_run(self, scenario: Scenario) -> Scenario:
+        """Adjust a planned scenario so that it matches a saved run that fedsim 0.1 started and a newer version resumed.
 
         Resuming such a run records `memory.of: update` in its settings, so the same value is set in the result.
         """
@@ -86,7 +88,7 @@ class StoredRun:
         The settings and input files must be equal, and no later bug fix may have changed the results.
         """
         scenario, inputs = planned.scenario, planned.inputs
-        recorded = self.metadata.apply_original_defaults(self._add_legacy_memory_option(scenario))
+        recorded = self.metadata.apply_original_defaults(self._adapt_scenario_to_legacy_run(scenario))
         return (
             self.has_settings(planned)
             and not describe_input_changes(self.metadata.inputs or (), inputs)
@@ -137,11 +139,11 @@ def find_earlier_study(
         if all(matches) and (adds_runs or not has_others):
             return folder
         # A finished study with fewer runs is another study, and its tables must not be overwritten.
-        if matched and not has_others and (adds_runs or not _is_finished(folder, len(stored))):
+        if matched and not has_others and (adds_runs or not _is_study_finished(folder, len(stored))):
             return folder
     return None
 
 
-def _is_finished(folder: Path, runs: int) -> bool:
+def _is_study_finished(folder: Path, runs: int) -> bool:
     table = folder / "sweep.csv"  # It has a header and a row for each planned run, also after an interrupt.
     return (folder / "comparison.json").exists() or (table.is_file() and table.read_bytes().count(b"\n") == runs + 1)

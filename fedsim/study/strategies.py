@@ -61,7 +61,7 @@ def parse_strategies(text: str) -> list[tuple[str, dict[str, str]]]:
     """
     parsed: list[tuple[str, dict[str, str]]] = []
     for item in _split_outside_brackets(text, ","):
-        if parsed and parsed[-1][1] and _is_number(item):
+        if parsed and parsed[-1][1] and _is_yaml_number(item):
             name, before = parsed[-1]
             parsed.append((name, before | {[*before][-1]: item}))
             continue
@@ -85,12 +85,12 @@ def parse_strategies(text: str) -> list[tuple[str, dict[str, str]]]:
     return parsed
 
 
-def _is_number(text: str) -> bool:
+def _is_yaml_number(text: str) -> bool:
     return isinstance(parse_yaml_text(text), int | float) and text[:1] in "+-.0123456789"
 
 
 def _split_outside_brackets(text: str, separator: str) -> list[str]:
-    """Split at a separator outside of brackets; parts are stripped."""
+    """Split text at each separator that is not inside brackets, and strip the whitespace around each part."""
     parts, depth = [""], 0
     for letter in text:
         depth += (letter in "[{(") - (letter in "]})")
@@ -101,7 +101,7 @@ def _split_outside_brackets(text: str, separator: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
-def _as_list(strategies: StrategySpecs) -> list[Any]:
+def _to_strategy_list(strategies: StrategySpecs) -> list[Any]:
     is_single = isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable)
     return [strategies] if is_single else list(cast(Iterable[StrategySpec], strategies))
 
@@ -115,7 +115,7 @@ def format_compare_override(strategies: StrategySpecs) -> str:
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
-    for strategy in _as_list(strategies):
+    for strategy in _to_strategy_list(strategies):
         if isinstance(strategy, str):
             for name, options in parse_strategies(strategy):
                 _reject_unknown_strategy(name, options)
@@ -129,9 +129,9 @@ def format_compare_override(strategies: StrategySpecs) -> str:
 
 
 def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
-    """Raise ScenarioError if an item of `--strategies` has an unknown name and options that are scenario keys.
+    """Raise ScenarioError for an unknown strategy name in `--strategies` whose options are scenario keys.
 
-    Without this check, a misspelled strategy with such options would be accepted as the name of a variant.
+    Without this check, the misspelled name would be accepted as the label of a user-defined scenario variant.
     """
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
     if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):
@@ -139,9 +139,9 @@ def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
-def _build_compare_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
+def _build_strategy_list_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
     """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
-    blocks = _as_list(strategies)
+    blocks = _to_strategy_list(strategies)
     try:
         return format_compare_override(blocks)
     except TypeError:
@@ -237,7 +237,7 @@ def append_variants(
         listed = scenario.origin.tree.entries.get("compare") if scenario.origin is not None else None
         entries = to_plain_value(listed.node) if listed is not None else [serialize_config_value(scenario.strategy)]
     else:
-        entries = _as_list(strategies)
+        entries = _to_strategy_list(strategies)
     return [*entries, *(parse_variant(variant) if isinstance(variant, str) else variant for variant in variants)]
 
 
@@ -251,7 +251,7 @@ def load_with_strategies(
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     options: list[str | tuple[str, Any]] = (
-        [*overrides] if strategies is None else [*overrides, _build_compare_override(strategies)]
+        [*overrides] if strategies is None else [*overrides, _build_strategy_list_override(strategies)]
     )
     try:
         if isinstance(source, Scenario):
@@ -276,12 +276,16 @@ def build_label(rule: Any, without: Container[str] = ()) -> str:
     return ":".join(
         [
             str(rule.name),
-            *(f"{key}={format_short_value(value)}" for key, value in _list_changed_options(rule) if key not in without),
+            *(
+                f"{key}={format_short_value(value)}"
+                for key, value in _list_non_default_options(rule)
+                if key not in without
+            ),
         ]
     )
 
 
-def _list_changed_options(rule: Any) -> Iterator[tuple[str, Any]]:
+def _list_non_default_options(rule: Any) -> Iterator[tuple[str, Any]]:
     """Yield the (name, value) of each strategy option that differs from its default. These appear in its label."""
     preset = getattr(rule, "preset_values", {})
     for field in fields(rule):
@@ -292,9 +296,10 @@ def _list_changed_options(rule: Any) -> Iterator[tuple[str, Any]]:
 
 
 def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
-    """Return the strategies and variants under `compare:` by label.
+    """Return the strategies and scenario variants to compare, by label, from a scenario's `compare:` section.
 
-    If there are none, return the scenario's own strategy, with the `tuned` options omitted from its label.
+    Without that section, return the scenario's own strategy. Its label omits the option names in `tuned`. Raises
+    ScenarioError if an entry is listed twice.
 
     Raises ScenarioError if an entry is listed twice.
     """
@@ -335,7 +340,7 @@ def find_explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[s
         if isinstance(entry, Variant):
             keys[name] = entry.overridden_keys
         else:
-            keys[name] = tuple(f"strategy.{key}" for key, _ in _list_changed_options(entry))
+            keys[name] = tuple(f"strategy.{key}" for key, _ in _list_non_default_options(entry))
     return keys
 
 

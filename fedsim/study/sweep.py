@@ -71,7 +71,7 @@ class Sweep:
 
     @property
     def failed(self) -> list[GridPoint]:
-        """The runs that failed. In a search, a diverged trial counts as a result and not as a failure."""
+        """The sweep's runs that failed. In a hyperparameter search, a diverged trial does not count as a failure."""
         passed = () if self.scorer is None else ("diverged",)
         ended = ((point, point.outcome) for point in self.points if point.outcome is not None)
         return [point for point, outcome in ended if outcome.exit_code and outcome.status not in passed]
@@ -87,13 +87,13 @@ class Sweep:
 
     @property
     def rerun_reasons(self) -> tuple[str, ...]:
-        """The reasons why earlier runs were repeated instead of reused, such as a changed input file."""
+        """The reasons why the sweep retrained runs already in its output folder, such as a changed input file."""
         reasons = (point.outcome.rerun_reason for point in self.points if point.outcome is not None)
         return tuple(dict.fromkeys(reason for reason in reasons if reason))
 
     @property
     def exit_code(self) -> int:
-        """0 if no run failed, and otherwise the highest exit code."""
+        """The process exit code for a hyperparameter sweep: 0 if no run failed, otherwise the highest code."""
         return max((point.outcome.exit_code for point in self.failed if point.outcome is not None), default=0)
 
     @property
@@ -101,7 +101,7 @@ class Sweep:
         """A DataFrame with one row per run: its swept values, its status and its final metrics."""
         import pandas as pd
 
-        rows = pd.DataFrame([_build_row(point) for point in self.points])
+        rows = pd.DataFrame([_build_run_result_row(point) for point in self.points])
         if self.scorer is not None:
             rows.insert(1, "ended", rows["trial"].map(self.get_trial_status))
         return rows
@@ -169,7 +169,7 @@ def sweep(
     search = scenario.origin.search if scenario.origin is not None else None
     scorer = None if search is None else TrialScorer(search.options.metric)
     if search is None or scorer is None:
-        batches: TrialGenerator = _yield_as_one_batch(_expand_grid(scenario, source, overrides))
+        batches: TrialGenerator = _yield_all_grid_runs(_expand_grid(scenario, source, overrides))
     else:
         batches = generate_trials(scenario, search, scorer)
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
@@ -181,11 +181,13 @@ def sweep(
     first = None if search is None else plan
     points: list[GridPoint] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
-        options = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_result, on_progress)
+        options = _SweepExecutionOptions(
+            folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_result, on_progress
+        )
         try:
             with suppress(StopIteration):
                 while True:
-                    batch = batches.send(_run_batch(batch, options, points))
+                    batch = batches.send(_execute_batch_of_runs(batch, options, points))
         finally:
             result = Sweep(folder, tuple(points), scorer)
             atomic_write(folder / CSV_FILE, escape_text_cells(result.table).to_csv(index=False).encode())
@@ -197,7 +199,7 @@ def sweep(
 
 
 @dataclass(frozen=True)
-class _RunOptions:
+class _SweepExecutionOptions:
     """The output folder, execution options and progress callbacks for a sweep's runs."""
 
     folder: Path
@@ -209,8 +211,13 @@ class _RunOptions:
     on_progress: Callable[[str], None] | None
 
 
-def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
-    """Execute one batch of a sweep's runs and return their results. `points` is extended and updated as they finish."""
+def _execute_batch_of_runs(
+    batch: Sequence[ProposedRun], options: _SweepExecutionOptions, points: list[GridPoint]
+) -> list[RunResult]:
+    """Execute a group of a hyperparameter sweep's runs and return their results.
+
+    The runs are appended to `points`, the list of all the sweep's runs, and updated there as they finish.
+    """
     plan = [PlannedRun.from_scenario(format_settings(values), scenario) for values, scenario in batch]
     start, rerun_reasons = len(points), explain_reruns(options.folder, plan)
     finished, jobs = split_finished_runs(options.folder, plan, overwrite=options.overwrite)
@@ -240,7 +247,7 @@ def _run_batch(batch: Sequence[ProposedRun], options: _RunOptions, points: list[
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
 
-def _yield_as_one_batch(grid: list[ProposedRun]) -> TrialGenerator:
+def _yield_all_grid_runs(grid: list[ProposedRun]) -> TrialGenerator:
     yield grid
 
 
@@ -267,7 +274,7 @@ def _collect_final_metrics(point: GridPoint) -> dict[str, float]:
     return {name: float(value) for name, value in final if name != "round"}
 
 
-def _build_row(point: GridPoint) -> dict[str, Any]:
+def _build_run_result_row(point: GridPoint) -> dict[str, Any]:
     outcome = point.outcome
     summary: Mapping[str, Any] = outcome.summary if outcome is not None else {}
     row: dict[str, Any] = {

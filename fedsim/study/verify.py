@@ -52,7 +52,10 @@ OLDER_RELEASE_NOTE = "an earlier release began this run; the changelog lists cha
 
 @dataclass(frozen=True)
 class SavedState:
-    """A point from which a run can be repeated or at which it can be compared: its start, a checkpoint or its end."""
+    """A run's state at its start, at a checkpoint or at its end.
+
+    `fedsim verify` repeats the training from one such state and compares the result with a later one.
+    """
 
     round: int
     checkpoint: VerifiedCheckpoint | None = None
@@ -130,15 +133,15 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
     checkpoint_errors: list[str] = []
-    states = _find_saved_states(folder, past.scenario, past.run_id, past.scenario_hash, summary, checkpoint_errors)
-    first, last = _choose_interval(states, rounds, folder)
+    states = _find_saved_run_states(folder, past.scenario, past.run_id, past.scenario_hash, summary, checkpoint_errors)
+    first, last = _choose_rounds_to_repeat(states, rounds, folder)
     rows = folder / ROUNDS_FILE
     if (complete_rounds := count_complete_rounds(rows)) < first.round:
         message = f"{ROUNDS_FILE}: has only {complete_rounds} complete rounds; verification needs {first.round}"
         return VerificationResult(None, None, (), (*checkpoint_errors, message))
     temporary = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
-        scenario = _build_repeat_scenario(past.scenario, last.round, temporary)
+        scenario = _build_verification_scenario(past.scenario, last.round, temporary)
         out = temporary / "run"
         out.mkdir()
         if rows.is_file():
@@ -158,7 +161,9 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
             hash=past.scenario_hash,
         )
         new_summary = session.run()
-        result = _compare_runs(first, last, new_summary, folder, out, has_old_format=past.began_in_old_format)
+        result = _compare_original_and_repeat(
+            first, last, new_summary, folder, out, has_old_format=past.began_in_old_format
+        )
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += warnings
         if result.differences and past.began_in_old_format:
@@ -168,7 +173,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
         shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _find_saved_states(
+def _find_saved_run_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
 ) -> list[SavedState]:
     """Return the points at which a run's state is available, in order: its start, its checkpoints and its end.
@@ -190,7 +195,9 @@ def _find_saved_states(
     return [states[round] for round in sorted(states)]
 
 
-def _choose_interval(states: list[SavedState], rounds: int | None, folder: Path) -> tuple[SavedState, SavedState]:
+def _choose_rounds_to_repeat(
+    states: list[SavedState], rounds: int | None, folder: Path
+) -> tuple[SavedState, SavedState]:
     pairs = [(start, end) for index, start in enumerate(states) for end in states[index + 1 :]]
     if not pairs:
         raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
@@ -206,7 +213,7 @@ def _choose_interval(states: list[SavedState], rounds: int | None, folder: Path)
     return max(short_enough, key=lambda pair: (pair[1].round - pair[0].round, pair[1].round))
 
 
-def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> Scenario:
+def _build_verification_scenario(scenario: Scenario, rounds: int, temporary: Path) -> Scenario:
     """Return a copy of a run's scenario for repeating the run in the folder `temporary`, in order to verify it.
 
     The copy saves a checkpoint every `rounds` rounds, and logs only to a database in that folder.
@@ -217,7 +224,7 @@ def _build_repeat_scenario(scenario: Scenario, rounds: int, temporary: Path) -> 
     return replace(scenario, metrics=metrics, checkpoint=CheckpointConfig(every=rounds, keep=1))
 
 
-def _compare_runs(
+def _compare_original_and_repeat(
     first: SavedState, last: SavedState, summary: Mapping[str, Any], folder: Path, out: Path, *, has_old_format: bool
 ) -> VerificationResult:
     compared, differences = [], []
@@ -244,7 +251,9 @@ def _compare_runs(
         ):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
     lines = list(
-        _diff_rows(folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, has_old_format=has_old_format)
+        _diff_round_metrics(
+            folder / ROUNDS_FILE, out / ROUNDS_FILE, first.round, last.round, has_old_format=has_old_format
+        )
     )
     return VerificationResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
@@ -266,7 +275,7 @@ def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, ha
     ignored = {OUTLINE, "watch.sent_bytes", "watch.virtual_s"} if OUTLINE not in stored else {OUTLINE}
     for name in sorted({*stored, *(() if has_old_format else computed)} - ignored):
         if name not in stored or name not in computed:
-            problem = "missing" if name in computed else "not computed"
+            problem = "missing from the saved run" if name in computed else "missing from the repeated run"
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {problem}"
         elif _get_dtype_shape_and_bytes(stored[name]) != _get_dtype_shape_and_bytes(computed[name]):
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} differs"
@@ -276,7 +285,7 @@ def _get_dtype_shape_and_bytes(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
 
-def _diff_rows(before: Path, now: Path, first: int, last: int, *, has_old_format: bool) -> Iterator[str]:
+def _diff_round_metrics(before: Path, now: Path, first: int, last: int, *, has_old_format: bool) -> Iterator[str]:
     """Yield a message for each metric that differs between two rounds.csv files after round `first`, except timings."""
     old_rows, new_rows = _read_rows_by_round(before), _read_rows_by_round(now)
     for round in range(first + 1, last + 1):
@@ -285,12 +294,17 @@ def _diff_rows(before: Path, now: Path, first: int, last: int, *, has_old_format
         names = left if has_old_format and left else {**left, **right}
         for name in (name for name in names if (metric := get_metric_definition(name)) and metric.reproducible):
             values = left.get(name, ""), right.get(name, "")
-            if values[0] != values[1] and not (has_old_format and name == "dp_epsilon" and _is_looser_bound(*values)):
+            if values[0] != values[1] and not (
+                has_old_format and name == "dp_epsilon" and _is_looser_privacy_bound(*values)
+            ):
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 
-def _is_looser_bound(stored: str, computed: str) -> bool:
-    """Return whether a stored privacy epsilon is at least the recomputed one. Release 0.2 gave looser bounds."""
+def _is_looser_privacy_bound(stored: str, computed: str) -> bool:
+    """Return whether a saved differential privacy epsilon is at least the recomputed one, and so still valid.
+
+    fedsim 0.2 computed looser bounds, which `fedsim verify` must not report as differences.
+    """
     try:
         return float(computed) <= float(stored)
     except ValueError:

@@ -141,7 +141,7 @@ def run_study_jobs(
     if (
         parallel is None
         and not needs_this_process
-        and _has_expensive_rounds([*jobs.values()], runner, allow_in_process=allow_in_process)
+        and _is_study_worth_parallelizing([*jobs.values()], runner, allow_in_process=allow_in_process)
     ):
         parallel = count_usable_cores()
     grouping = group_runs_for_batching(
@@ -186,14 +186,14 @@ def validate_runs_in_worker(
             start_fork_server()
             _import_modules(preload, signals)  # The fork server does its own imports meanwhile.
             with signals.defer_signals():
-                process = WorkerProcess(partial(_build_runs, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S)
+                process = WorkerProcess(partial(_dry_run_scenario_setup, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S)
             process.is_running(None)
     finally:
         code = CRASH_EXIT_CODE if process is None else process.stop()
     return code == 0
 
 
-def _build_runs(specs: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
+def _dry_run_scenario_setup(specs: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
     """Load the data and model of each scenario without training. Return the exit code 0 if that succeeded."""
     from fedsim.engine.experiment import build_experiment
 
@@ -224,7 +224,7 @@ def _import_modules(modules: Sequence[str], signals: StopSignals) -> None:
             import_module(name)
 
 
-def _has_expensive_rounds(jobs: Sequence[RunJob], runner: SequentialRunner, *, allow_in_process: bool) -> bool:
+def _is_study_worth_parallelizing(jobs: Sequence[RunJob], runner: SequentialRunner, *, allow_in_process: bool) -> bool:
     """Return whether a study with few rounds takes long enough to benefit from worker processes on all cores.
 
     The training time is estimated from the first and the last run with the lowest seed. The data loaded for this stays
@@ -286,13 +286,15 @@ class _Worker:
         self.connection.send(sent)
 
     def _start(self) -> None:
-        self._process = WorkerProcess(partial(_serve_jobs, self._hosts, self._gpu), "fedsim-worker", SHUTDOWN_TIMEOUT_S)
+        self._process = WorkerProcess(
+            partial(_execute_jobs_from_parent, self._hosts, self._gpu), "fedsim-worker", SHUTDOWN_TIMEOUT_S
+        )
         self.connection = self._process.connection
 
     def collect_results(self) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
-        """Return the finished jobs' results, and the jobs to retry one by one because the process died.
+        """Return the results of the runs that a worker process finished, and the runs to retry singly if it died.
 
-        If the process died while it had a single job, that job fails with the cause of death as its error.
+        If the process died while it had a single run, that run fails with the cause of death as its error.
         """
         results: list[tuple[int, RunResult]] = []
         try:
@@ -330,13 +332,13 @@ class _Worker:
         self.connection.close()  # An idle worker exits when it reads EOF.
 
     def stop(self) -> None:
-        """Wait for the process to exit, and kill it after the grace period."""
+        """Wait for the worker process to exit, and kill it if it does not exit within the shutdown timeout."""
         if self._process is not None:
             self._process.stop(SHUTDOWN_TIMEOUT_S)
         self._process = None
 
 
-def _serve_jobs(hosts: int, gpu: str | None, connection: Connection) -> None:
+def _execute_jobs_from_parent(hosts: int, gpu: str | None, connection: Connection) -> None:
     """Execute the runs that the parent process sends, and send back their results, until it closes the connection."""
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.

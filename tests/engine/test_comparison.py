@@ -95,7 +95,7 @@ def build_comparison(curves: dict[str, list[list[float]]], metric: str, **ends: 
     seeds, good = tuple(range(len(next(iter(curves.values()))))), RunResult(Path(), "completed")
     entries = tuple(ComparedRun(label, seed, ends.get(label, good)) for label in curves for seed in seeds)
     found = Comparison("toy", Path(), dict.fromkeys(curves), next(iter(curves)), seeds, entries)
-    vars(found)["_stored_series"] = {
+    vars(found)["_stored_metric_curves"] = {
         (metric, label): {seed: (np.arange(len(one)), np.array(one)) for seed, one in enumerate(runs)}
         for label, runs in curves.items()
     }

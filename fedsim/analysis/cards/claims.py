@@ -32,7 +32,10 @@ class ClaimResult:
 
     @property
     def verdict_text(self) -> str:
-        """The verdict on a paper's claim as text: "holds", "fails" or "undecided at this power"."""
+        """The verdict on a paper's claim as text: "holds", "fails" or "undecided at this power".
+
+        A claim is undecided if the seeds give too little statistical evidence either way.
+        """
         return VERDICT_LABELS[self.verdict]
 
     def as_json(self) -> dict[str, Any]:
@@ -71,10 +74,10 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
-    return _check_difference(claim, paired_difference(values, reference), len(values))
+    return _decide_claim_from_difference(claim, paired_difference(values, reference), len(values))
 
 
-def _check_difference(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
+def _decide_claim_from_difference(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
     low, high = difference.low, difference.high
     if difference.count < 2:
         reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
@@ -99,7 +102,9 @@ def check_rounds_claim(
     without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
-        return _check_difference(claim, compute_rounds_difference(rounds, other_rounds, claim.times), len(rounds))
+        return _decide_claim_from_difference(
+            claim, compute_rounds_difference(rounds, other_rounds, claim.times), len(rounds)
+        )
     # There is no mean difference, but the test uses all seeds.
     no_difference = replace(paired_difference([], []), count=len(rounds))
     missed = sum(run.censored for run in (*rounds, *other_rounds))
@@ -129,7 +134,7 @@ def check_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimR
     limit = float(claim.compared_with)
     latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
     earliest = paired_difference([run.earliest_possible_round for run in rounds], [limit] * len(rounds))
-    result = _check_difference(claim, replace(latest, low=earliest.low), len(rounds))
+    result = _decide_claim_from_difference(claim, replace(latest, low=earliest.low), len(rounds))
     missed = sum(run.censored for run in rounds)
     if not missed:
         return result

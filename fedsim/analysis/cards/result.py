@@ -52,10 +52,10 @@ class CardResult:
             if isinstance(other, str):
                 return check_rounds_claim(claim, rounds, self.comparison.rounds_to_target[other])
             return check_rounds_limit(claim, rounds)
-        other_values = self._get_values(claim.metric, other, claim.at) if isinstance(other, str) else None
-        return check_claim(claim, self._get_values(claim.metric, claim.of, claim.at), other_values)
+        other_values = self._get_metric_by_seed(claim.metric, other, claim.at) if isinstance(other, str) else None
+        return check_claim(claim, self._get_metric_by_seed(claim.metric, claim.of, claim.at), other_values)
 
-    def _get_values(self, metric: str, label: str, at: RoundSelector) -> list[float]:
+    def _get_metric_by_seed(self, metric: str, label: str, at: RoundSelector) -> list[float]:
         if at is not None:
             return self.comparison.get_values_at_round(metric, label, at)
         measure = next(
@@ -69,7 +69,7 @@ class CardResult:
         """Return, as text, the value that fedsim measured for a number published in the paper."""
         if published.metric == ROUNDS_TO_TARGET:
             return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
-        interval = t_interval(self._get_values(published.metric, published.of, published.at))
+        interval = t_interval(self._get_metric_by_seed(published.metric, published.of, published.at))
         return format_with_interval(interval) if interval.count else "–"
 
     @property
@@ -136,7 +136,7 @@ class CardResult:
 
     @cached_property
     def _measurement_tables(self) -> list[tuple[str, TextTable]]:
-        """The table of published numbers and the tables of the comparison, each paired with its metric's name."""
+        """The tables of a paper's published numbers and of the reproduced results, each with its metric's name."""
         names = [
             *(measure.name for measure in self.comparison.measures),
             *[ROUNDS_TO_TARGET] * (self.comparison.target is not None),
@@ -149,7 +149,10 @@ class CardResult:
         ]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
+        """Return the results of reproducing a paper's experiment as a dict for card.json.
+
+        It has the verdicts on the paper's claims, the tables, the values of each run, and hashes.
+        """
         comparison = self.comparison.as_json()
         for strategy in comparison["strategies"]:
             for run in strategy["runs"]:
@@ -165,13 +168,15 @@ class CardResult:
             "claims": [result.as_json() for result in self.claim_results],
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data_hashes),
-            "schedules": self._collect_schedule_hashes(),
+            "schedules": self._collect_participation_hashes(),
             "tables": [{"metric": metric, **vars(table)} for metric, table in self._measurement_tables],
             "comparison": comparison,
         }
 
-    def _collect_schedule_hashes(self) -> dict[str, str]:
-        """Return the hashes that identify which clients took part in each round, for card.json.
+    def _collect_participation_hashes(self) -> dict[str, str]:
+        """Return, by seed, a hash of which clients took part in each round of a paper reproduction, for card.json.
+
+        A compared variant that changes the experimental setting has its own entry, keyed by its label and the seed.
 
         The key is the seed. For a variant with a different setting, the key is its label and the seed.
         """

@@ -122,7 +122,7 @@ class CurveFigure:
         for caption, runs in self._split_runs_by_panel():
             groups = group_by_scenario(runs)
             for metric in self.metrics:
-                curves = {group.label: self._compute_curve(group, metric) for group in groups}
+                curves = {group.label: self._compute_mean_curve(group, metric) for group in groups}
                 curves = {label: curve for label, curve in curves.items() if len(curve.rounds)}
                 title = ", ".join(filter(None, (get_display_name(metric), caption)))
                 if curves:
@@ -131,7 +131,7 @@ class CurveFigure:
             raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
         return subplots
 
-    def _compute_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
+    def _compute_mean_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
         """Return a metric's mean curve and confidence band over the seeds of one scenario, on the chosen x axis."""
         wanted = {metric, self._x_axis_metric} - {ROUND}
         runs = [
@@ -157,7 +157,7 @@ class CurveFigure:
         return paper_figure.render_vector_figure(title, panels, kind, self.config.width)
 
     def render_panels(self, kind: FigureFormat) -> dict[str, bytes]:
-        """Render each subplot as a separate file. Returns the contents by a name derived from the subplot's title."""
+        """Render each subplot of a figure as its own file, and return the contents by a name based on its title."""
         return {re.sub(r"\W+", "-", panel.title).strip("-"): self.render(kind, panel) for panel in self.panels}
 
 

@@ -35,7 +35,10 @@ def get_metric_for_axis(axis: str) -> str:
 
 
 def accumulate_x_values(metric: str, series: MetricSeries) -> MetricSeries:
-    """Convert a metric's (rounds, values) to x coordinates. Per-round amounts, such as bytes, become running totals."""
+    """Return the x coordinates for plotting against a recorded metric, such as time or bytes sent, instead of rounds.
+
+    Per-round amounts, such as bytes, become running totals.
+    """
     (rounds, values), definition = series, get_metric_or_placeholder(metric)
     if definition.is_summable or metric == UPDATES_AXIS:
         values = np.cumsum(np.nan_to_num(values))

@@ -35,7 +35,7 @@ class ChartAxis:
         return cls(low - padding, high + padding, False, integer_ticks)
 
     def to_positions(self, values: Any) -> Vector:
-        """Map values to positions: 0 at the low end of the axis and 1 at the high end."""
+        """Map data values to positions along a chart's axis: 0 at its low end and 1 at its high end."""
         points, limits = np.asarray(values, np.float64), np.array([self.low, self.high])
         if self.log:
             with np.errstate(divide="ignore", invalid="ignore"):

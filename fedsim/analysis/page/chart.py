@@ -24,7 +24,7 @@ Vector = npt.NDArray[np.float64]
 def render_curves(panel: Panel, labels: Sequence[str]) -> str:
     """Return an HTML line chart of mean curves with confidence bands. A label's index in `labels` sets its color."""
     log_floor = panel.log_axis_floor
-    drawn = {label: _keep_positive_points(curve) if log_floor else curve for label, curve in panel.curves.items()}
+    drawn = {label: _keep_points_for_log_axis(curve) if log_floor else curve for label, curve in panel.curves.items()}
     x = ChartAxis.from_values(
         np.concatenate([c.rounds for c in drawn.values()]), integer_ticks=panel.x_axis == "round", margin=0.0
     )
@@ -64,7 +64,7 @@ def render_curves(panel: Panel, labels: Sequence[str]) -> str:
         f'<svg viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true">{"".join(shapes)}</svg>'
         f'{_render_tick_labels(x, y)}</div><p class="across">{escape(get_display_name(panel.x_axis))}</p>'
     )
-    return _render_figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
+    return _wrap_in_html_figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
 
 
 def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
@@ -93,17 +93,17 @@ def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
         f'<div class="forest"><i class="zero" style="left:{zero:.2f}%"></i><ul>{"".join(rows)}</ul>{ticks}</div>'
         '<p class="across">mean over seeds with 95 % interval; filled: the interval excludes zero</p>'
     )
-    return _render_figure(panel.title, body, "Paired differences; the values are in a table below")
+    return _wrap_in_html_figure(panel.title, body, "Paired differences; the values are in a table below")
 
 
-def _render_figure(title: str, body: str, description: str) -> str:
+def _wrap_in_html_figure(title: str, body: str, description: str) -> str:
     name = escape(title)
     return (
         f'<figure class="card chart" aria-label="{name}. {description}"><figcaption>{name}</figcaption>{body}</figure>'
     )
 
 
-def _keep_positive_points(curve: ConfidenceBand) -> ConfidenceBand:
+def _keep_points_for_log_axis(curve: ConfidenceBand) -> ConfidenceBand:
     positive = curve.mean > 0
     return ConfidenceBand(*(getattr(curve, name)[positive] for name in ("rounds", "mean", "low", "high", "count")))
 

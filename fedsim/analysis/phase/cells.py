@@ -28,7 +28,7 @@ MIN_ERROR = 1e-12
 
 @dataclass(frozen=True)
 class PhaseAxis:
-    """One axis of a phase map: the scenario key that it varies, and the key's values in plotting order."""
+    """One axis of the 2-D grid of settings in `fedsim phase`: the varied scenario key and its values, in plot order."""
 
     key: str
     values: tuple[Any, ...]
@@ -55,7 +55,11 @@ class UpdateErrors:
 
 @dataclass(frozen=True)
 class PhaseCell:
-    """One setting in the grid of `fedsim phase`: its position, its x and y values, and each strategy's update error."""
+    """One cell of the 2-D grid of settings in which `fedsim phase` compares strategies.
+
+    It holds its position, the values of the two varied settings, and each strategy's update error. The error is
+    measured against the update that full participation would give.
+    """
 
     column: int
     row: int
@@ -67,45 +71,59 @@ class PhaseCell:
 
     @cached_property
     def log_errors(self) -> dict[str, Vector]:
-        """The logarithm of each strategy's update error, per seed. The errors vary by orders of magnitude."""
+        """The logarithm of each strategy's error against the full-participation update, per seed.
+
+        Statistics use logarithms because the errors vary by orders of magnitude.
+        """
         return {
             label: np.log(np.maximum(errors.compute_error_over_rounds(self.rounds), MIN_ERROR))
             for label, errors in self.errors.items()
         }
 
     def compute_error(self, label: str) -> ConfidenceInterval:
-        """Return a strategy's update error as a geometric mean over seeds, with its 95% confidence interval."""
-        return _exponentiate_interval(t_interval(self.log_errors[label]))
+        """Return a strategy's error against the full-participation update, with its 95% confidence interval.
+
+        The value is the geometric mean over seeds.
+        """
+        return _exponentiate_log_interval(t_interval(self.log_errors[label]))
 
     @cached_property
     def ranking(self) -> list[str]:
-        """The labels of the strategies that have results in this setting, from lowest to highest update error."""
+        """The strategies' labels, ordered from lowest to highest update error in one cell of a grid of settings.
+
+        Strategies without results are left out.
+        """
         means = {label: t_interval(logs).mean for label, logs in self.log_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
     def error_ratios_to_best(self) -> dict[str, ConfidenceInterval]:
-        """The ratio of each strategy's update error to that of the best strategy, paired over seeds."""
+        """The ratio of each strategy's update error to that of the best strategy, paired over seeds.
+
+        The error is measured against the update that full participation would give.
+        """
         if not self.ranking:
             return {}
         best = self.log_errors[self.ranking[0]]
-        return {label: _exponentiate_interval(t_interval(self.log_errors[label] - best)) for label in self.ranking[1:]}
+        return {
+            label: _exponentiate_log_interval(t_interval(self.log_errors[label] - best)) for label in self.ranking[1:]
+        }
 
     @property
     def winner(self) -> str | None:
-        """The strategy whose update error is significantly lower than that of every other strategy, or None."""
+        """The strategy whose update is closest to the full-participation update, or None without a significant lead."""
         clear = all(margin.low > 1 for margin in self.error_ratios_to_best.values())
         return self.ranking[0] if self.ranking and clear else None
 
 
-def _exponentiate_interval(interval: ConfidenceInterval) -> ConfidenceInterval:
+def _exponentiate_log_interval(interval: ConfidenceInterval) -> ConfidenceInterval:
     """Convert a confidence interval of logarithms back to the original scale."""
     mean, low, high = (float(np.exp(value)) for value in (interval.mean, interval.low, interval.high))
     return ConfidenceInterval(mean, low, high, interval.count)
 
 
 def find_border_cells(cells: Sequence[PhaseCell]) -> list[tuple[PhaseCell, str, str]]:
-    """Find the cells of a phase map whose best strategy differs from that of a neighboring cell.
+    """Find the cells in a 2-D grid of settings whose best strategy differs from that of a neighboring cell.
 
     Returns each distinct (cell, its best strategy, the neighbor's best strategy).
     Cells are neighbors if they are adjacent in a row or column after the cells without a winner are removed.

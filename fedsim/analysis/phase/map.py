@@ -23,7 +23,10 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 @dataclass(frozen=True)
 class PredictionCheck:
-    """Training runs that test a phase map's prediction in a cell whose neighbor has a different best strategy.
+    """The results of training two strategies in one setting, to test which of them is better.
+
+    `fedsim phase` predicts the best strategy for each cell of a grid of settings. It tests the prediction where a
+    neighboring cell has a different best strategy.
 
     Attributes
     ----------
@@ -51,13 +54,16 @@ class PredictionCheck:
 
     @property
     def loss_difference(self) -> ConfidenceInterval:
-        """The predicted winner's test loss minus the other strategy's, paired over seeds. Negative is as predicted."""
+        """The final test loss of the strategy predicted to be best minus that of its competitor, paired over seeds.
+
+        A negative value confirms the prediction.
+        """
         return t_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
 class ConfirmationRate:
-    """How often training confirmed the strategy that a phase map predicted to be best, out of `trials` tests."""
+    """How many of `trials` training experiments confirmed the strategy that `fedsim phase` predicted to be best."""
 
     confirmed: int
     trials: int
@@ -66,7 +72,10 @@ class ConfirmationRate:
 
     @classmethod
     def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmationRate:
-        """Count the confirmed predictions, given one paired difference per test. A negative mean confirms one."""
+        """Count the training experiments in which the strategy predicted to be best beat its competitor.
+
+        Each experiment gives one paired difference, such as in test loss. A negative mean confirms the prediction.
+        """
         measured = [difference for difference in differences if difference.count]
         return cls(
             sum(difference.mean < 0 for difference in measured),
@@ -128,22 +137,28 @@ class PhaseMap:
 
     @property
     def exit_code(self) -> int:
-        """0 if all runs succeeded, otherwise the highest exit code."""
+        """The process exit code for `fedsim phase`: 0 if all runs succeeded, otherwise their highest code."""
         return max((run.exit_code for run in self.failed), default=0)
 
     @property
     def updates_description(self) -> str:
-        """Text for titles that says how many updates the error is averaged over, such as "the mean of 5 updates"."""
+        """A phrase for plot titles, such as "the mean of 5 updates", that names the quantity whose error is plotted.
+
+        `fedsim phase` ranks strategies by the error of the mean of this many server updates.
+        """
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
     def confirmed_by_distance(self) -> ConfirmationRate:
-        """How often the strategy predicted to be best ended closer to the model trained with full participation."""
+        """How often training confirmed the predicted best strategy, judged by the distance to a reference model.
+
+        The reference is trained with full participation. The strategy must end closer to it than its competitor.
+        """
         return ConfirmationRate.from_differences([trial.log_distance_ratio for trial in self.trials])
 
     @property
     def confirmed_by_loss(self) -> ConfirmationRate:
-        """How often the strategy predicted to be best ended with a lower test loss than its competitor."""
+        """How often the strategy with the lowest update error also trained to a lower test loss than its competitor."""
         return ConfirmationRate.from_differences([trial.loss_difference for trial in self.trials])
 
     @property
@@ -154,11 +169,17 @@ class PhaseMap:
         """
         import pandas as pd
 
-        return pd.DataFrame([_build_row(self, cell, label) for cell in self.cells for label in self.strategies])
+        return pd.DataFrame(
+            [_build_strategy_error_row(self, cell, label) for cell in self.cells for label in self.strategies]
+        )
 
     @property
     def borders(self) -> pd.DataFrame:
-        """A DataFrame of the training runs that tested the predictions: differences in distance and loss per cell."""
+        """A DataFrame of the training runs that tested whether the strategy with the lowest update error trains best.
+
+        For each tested grid cell, it compares two strategies by their test loss and by their distance to the model
+        trained with full participation.
+        """
         import pandas as pd
 
         columns = (self.x.key, self.y.key, "predicted", "against")
@@ -184,26 +205,29 @@ class PhaseMap:
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
     def as_table(self) -> TextTable:
-        """Return the phase map as text, with one letter for each cell's best strategy. Lowercase is not significant."""
+        """Return the 2-D grid of settings as text, with one letter for the best strategy in each cell.
+
+        The letter is lowercase if that strategy's lead is not statistically significant.
+        """
         letters = dict(zip(self.strategies, LETTERS, strict=False))
         rows = []
         for row in reversed(range(len(self.y.values))):
             line = [cell for cell in self.cells if cell.row == row]
-            rows.append((str(self.y.values[row]), *(_choose_cell_letter(cell, letters) for cell in line)))
+            rows.append((str(self.y.values[row]), *(_choose_best_strategy_letter(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
         title = f"lowest squared error of {self.updates_description}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
-def _choose_cell_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
+def _choose_best_strategy_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
     if not cell.ranking:
         return "–"
     letter = letters.get(cell.ranking[0], "?")
     return letter if cell.winner is not None else letter.lower()
 
 
-def _build_row(phase_map: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
+def _build_strategy_error_row(phase_map: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
     errors, error, margin = cell.errors[label], cell.compute_error(label), cell.error_ratios_to_best.get(label)
     return {
         phase_map.x.key: cell.x,

@@ -30,7 +30,7 @@ _STYLE: dict[Any, Any] = STYLE | {"hatch.linewidth": 0.7, "pdf.fonttype": 42}
 
 
 def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
-    """Render a phase map as the bytes of a PNG or PDF file."""
+    """Draw a 2-D grid of settings, colored by the best strategy in each cell, and return it as PNG or PDF bytes."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -41,10 +41,10 @@ def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
         figure.set_layout_engine("constrained", w_pad=0.1, h_pad=0.08, rect=(0, 0.42 / height, 1, 1 - 0.42 / height))
         axes = figure.add_subplot()
         for cell in phase_map.cells:
-            _draw_cell(axes, cell, phase_map.strategies)
+            _draw_grid_cell(axes, cell, phase_map.strategies)
         for label in phase_map.strategies:
-            _label_region(axes, label, phase_map.cells)
-        _mark_validated_cells(axes, phase_map)
+            _label_best_strategy_region(axes, label, phase_map.cells)
+        _mark_cells_tested_by_training(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
         subject = phase_map.updates_description
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
@@ -62,8 +62,11 @@ def get_strategy_color(label: str, strategies: Sequence[str]) -> str:
     return COLORS[strategies.index(label) % len(COLORS)]
 
 
-def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
-    """Fill one cell of a phase map with the color of its best strategy, hatched if the lead is not significant."""
+def _draw_grid_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
+    """Fill one cell in a 2-D grid of settings with the color of the strategy that is best there.
+
+    The cell is hatched if that strategy's lead is not statistically significant.
+    """
     from matplotlib.patches import Rectangle
 
     corner = (cell.column - 0.5, cell.row - 0.5)
@@ -80,8 +83,8 @@ def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
     axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
-def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
-    """Write a strategy's name on the largest region of the phase map in which it is significantly best.
+def _label_best_strategy_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
+    """Write a strategy's name on the largest region of a 2-D grid of settings in which it is significantly best.
 
     If there is no such region, use the largest region in which the strategy ranks first.
     """
@@ -90,7 +93,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
     won = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
     if not won:
         return
-    region = max(_find_connected_regions(won), key=len)
+    region = max(_group_adjacent_cells(won), key=len)
     middle = np.mean([(cell.column, cell.row) for cell in region], axis=0)
     anchor = min(region, key=lambda cell: (abs(cell.row - middle[1]), abs(cell.column - middle[0])))
     line = [cell.column for cell in region if cell.row == anchor.row]
@@ -114,7 +117,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
     )
 
 
-def _find_connected_regions(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]:
+def _group_adjacent_cells(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]:
     """Split grid cells into groups that are connected horizontally or vertically."""
     unvisited = {(cell.column, cell.row): cell for cell in cells}
     regions = []
@@ -131,8 +134,11 @@ def _find_connected_regions(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]
     return regions
 
 
-def _mark_validated_cells(axes: Axes, phase_map: PhaseMap) -> None:
-    """Mark each tested cell of a phase map with a dot if training confirmed its winner, and otherwise a cross."""
+def _mark_cells_tested_by_training(axes: Axes, phase_map: PhaseMap) -> None:
+    """Mark the cells in a plot of the best strategy per setting where training tested the prediction.
+
+    A dot means that training confirmed the predicted best strategy, and a cross that it did not.
+    """
     count: dict[tuple[int, int], int] = {}
     for trial in phase_map.trials:
         if not trial.log_distance_ratio.count:

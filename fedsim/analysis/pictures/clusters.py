@@ -46,9 +46,10 @@ def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | Non
 
 
 def draw_clusters(runs: Sequence[tuple[str, ClusterAssignments]], width: float) -> bytes:
-    """Return a PNG with each run's dendrogram, if it has one, next to its cluster assignments by round.
+    """Return a PNG that shows each client's cluster over the rounds of clustered federated learning runs.
 
-    Clients are ordered like the dendrogram's leaves, or otherwise by their final cluster.
+    A run's dendrogram, if any, is drawn next to it. Clients are ordered like the dendrogram's leaves, or otherwise by
+    their final cluster.
     """
     from matplotlib.colors import ListedColormap
     from matplotlib.ticker import MaxNLocator

@@ -37,7 +37,7 @@ def delete(
     with open_for_writing(choose_store(runs, store)) as database:
         # For a copied folder, the database row belongs to the original.
         rows = select_runs(database.runs(), runs, match_moved_folders=False)
-        with_folders = [row for row in rows if _still_owns_its_folder(row)]
+        with_folders = [row for row in rows if _folder_still_holds_run(row)]
         for row in rows:
             folder_note = f", and {row.folder}" if folders and row in with_folders else ""
             typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{folder_note}")
@@ -69,7 +69,7 @@ def _confirm_deletion(question: str) -> bool:
         return False
 
 
-def _still_owns_its_folder(row: RunRow) -> bool:
+def _folder_still_holds_run(row: RunRow) -> bool:
     """Return whether the run's folder exists and still holds this run, not one that overwrote it."""
     from fedsim.engine.run.folder import METADATA_FILE
 

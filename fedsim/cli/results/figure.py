@@ -53,7 +53,7 @@ def figure(
         raise ScenarioError(f"--out {out}: the file name must end in .pdf, .svg, .png or .html")
     names = None if y is None else tuple(name.strip() for name in y.split(",") if name.strip())
     scenario = _load_scenario_argument(what)
-    config = _apply_options(
+    config = _override_figure_settings(
         None if scenario is None else scenario.figure, {"x": x, "y": names, "panels": panels, "width": width}
     )
     scenario_store = None if scenario is None else scenario.metrics.store
@@ -84,7 +84,7 @@ def _load_scenario_argument(arguments: list[str]) -> Scenario | None:
     return load(files[0]) if files else None
 
 
-def _apply_options(configured: Figure | None, options: dict[str, Any]) -> Figure:
+def _override_figure_settings(configured: Figure | None, options: dict[str, Any]) -> Figure:
     """Return the scenario's figure settings, overridden by the command-line options."""
     from dataclasses import replace
 

@@ -67,7 +67,7 @@ def runs(
     for metric in FINAL_METRIC_FORMATS:
         table.add_column(get_display_name(metric), justify="right")
     for index, match in enumerate(shown):
-        first, last = _build_cells(rows[match.run])
+        first, last = _build_run_table_row(rows[match.run])
         cells = (*first, *(column[index] for column in extra_columns.values()), *last)
         # Text() stops Rich from reading names as markup.
         table.add_row(*(Text(escape_control_characters(cell)) for cell in cells))
@@ -81,8 +81,8 @@ def runs(
         console.print("no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example")
 
 
-def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return one run's row in the table of `fedsim runs`, as (descriptive cells, final metric cells)."""
+def _build_run_table_row(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return one run's row for the `fedsim runs` table, as two parts: its metadata and its final metrics."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     progress, started = f"{row.round}/{row.rounds}", _format_timestamp(row.started)

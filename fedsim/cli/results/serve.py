@@ -73,7 +73,7 @@ def _open_database(store: str) -> tuple[Store, bool]:
 
 
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
-    """Open the port, print the address, and serve until a signal arrives."""
+    """Start the dashboard's web server, print its address, and serve requests until a stop signal such as Ctrl-C."""
     from fedsim.core import ScenarioError
     from fedsim.service.http_server import Server, open_listening_socket
 

@@ -53,7 +53,7 @@ def data(
         if set or out:
             raise ScenarioError(f"--set and --out: cannot be used with `fedsim data {scenario}`; remove them")
         if scenario == "get":
-            _get_dataset(name, from_, source)
+            _download_dataset(name, from_, source)
         else:
             _list_datasets()
         return
@@ -100,7 +100,7 @@ def _list_datasets() -> None:
         typer.echo(f"{source.name:<16}" + f"\n{'':<16}".join([*lines, state]))
 
 
-def _get_dataset(name: str | None, local_files: Path | None, source: str | None) -> None:
+def _download_dataset(name: str | None, local_files: Path | None, source: str | None) -> None:
     from fedsim.core.errors import ScenarioError
     from fedsim.data.sources import get_catalog
     from fedsim.scenario.messages import did_you_mean
@@ -179,7 +179,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
         typer.echo("targets     the next token")
     elif targets.shape or targets.is_regression:
         typer.echo(f"targets     {' x '.join(map(str, targets.shape)) or 'one'} of {kind}")
-    typer.echo(f"in memory   {_format_size(dataset.nbytes)}")
+    typer.echo(f"in memory   {_format_byte_size(dataset.nbytes)}")
 
 
 def _print_quadratic_dataset(scenario: Scenario, dataset: QuadraticData) -> None:
@@ -215,7 +215,7 @@ def _format_partition_options(partition: Any) -> str:
     return "(" + ", ".join(f"{name} {value}" for name, value in values.items()) + ")" if values else ""
 
 
-def _format_size(count: int) -> str:
+def _format_byte_size(count: int) -> str:
     size = float(count)
     for unit in ("bytes", "KB", "MB"):
         if size < 1000:

@@ -16,8 +16,11 @@ from fedsim.core import ScenarioError
 from fedsim.plugins.entry_points import find_entry_points
 
 
-def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
-    """Return, for each category, the scenario key that takes its names and a function that lists its members."""
+def _collect_component_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
+    """Return the categories that `fedsim list` can show, such as strategies and datasets.
+
+    Each category has the scenario key that selects one of its components, and a function that lists them.
+    """
     from fedsim import compression, data, models, optimizers, participation, strategies
     from fedsim.core import personal, training_method
     from fedsim.data import partitions
@@ -62,7 +65,7 @@ def listing(
     """
     from fedsim.scenario.messages import did_you_mean
 
-    catalogs = _collect_catalogs()
+    catalogs = _collect_component_catalogs()
     if what is not None and what not in catalogs:
         raise ScenarioError(
             f"unknown category {what!r}; choose from {', '.join(catalogs)}{did_you_mean(what, catalogs)}"
@@ -81,18 +84,18 @@ def listing(
         }
         locations = {text: f" ({vars(cls)['plugin_ref'].location})" for text, cls in in_category.items()}
         registered = {name: _describe_entry_point(point) for name, point in find_entry_points(group).items()}
-        lines = _format_table({**list_members(), **in_category}, width, locations)
+        lines = _format_component_table({**list_members(), **in_category}, width, locations)
         lines += [f"  {name}  {origin}" for name, origin in registered.items()]
         for line in lines:
             typer.echo(line)
 
 
 def _describe_entry_point(point: EntryPoint) -> str:
-    """Return an entry point's target and the package that registered it, without importing the target."""
+    """Return the `module:name` of an installed plugin and the package that provides it, without importing it."""
     return f"{point.value}" + (f" (package {point.dist.name} {point.dist.version})" if point.dist is not None else "")
 
 
-def _format_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
+def _format_component_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
     """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
     from fedsim.scenario.types import get_summary_line
 

@@ -53,7 +53,7 @@ def participation(
     from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
-        _fit_trace(trace, kind, round_s, rounds, out, set)
+        _fit_process_to_availability_trace(trace, kind, round_s, rounds, out, set)
         return
     only_for_fit = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
     for name, value in only_for_fit.items():
@@ -64,27 +64,27 @@ def participation(
     loaded = load(scenario, set or [])
     folder = Path("runs") / f"{slugify(loaded.name)}-participation" if out is None else out
     if loaded.buffered_server is not None:
-        _show_buffered_schedule(loaded, rounds or loaded.rounds, folder)
+        _show_async_arrival_schedule(loaded, rounds or loaded.rounds, folder)
         return
     data = loaded.load_data()
     environment = EnvironmentInfo(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
     process, _ = build_process_and_clock(loaded.participation, loaded.devices, environment)
     summary = summarize_process(process, rounds or loaded.rounds)
-    sample = _sample_client_ids(data.num_clients)
+    sample = _pick_evenly_spaced_clients(data.num_clients)
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
     numbers = summarize_as_numbers(summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
-    kind = _describe_process(loaded.participation)
-    _print_summary(
+    kind = _describe_participation_process(loaded.participation)
+    _print_participation_summary(
         numbers, summary, f"{loaded.name}: {kind}, {summary.num_clients:,} clients, {summary.rounds:,} rounds"
     )
     title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
     _write_summary_json(folder, numbers, write_schedule_plots(folder, title, summary, labels, rates))
 
 
-def _show_buffered_schedule(scenario: Scenario, steps: int, folder: Path) -> None:
+def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -> None:
     """Print and plot when client updates reach an asynchronous server, for `steps` steps or until the time limit."""
     from itertools import islice
 
@@ -140,7 +140,7 @@ def _write_summary_json(folder: Path, numbers: dict[str, Any], paths: list[Path]
     typer.echo(f"\npictures in {folder}: {', '.join(path.name for path in paths)}; numbers in participation.json")
 
 
-def _describe_process(config: Any) -> str:
+def _describe_participation_process(config: Any) -> str:
     """Summarize a scenario's participation settings in a few words, such as "markov, 10 selected"."""
     modulation = getattr(config.modulate, "kind", None)
     num_selected = getattr(config.select, "size", None)
@@ -152,7 +152,7 @@ def _describe_process(config: Any) -> str:
     return ", ".join(filter(None, parts))
 
 
-def _fit_trace(
+def _fit_process_to_availability_trace(
     trace: str | None,
     kind: str | None,
     round_s: float | None,
@@ -191,13 +191,13 @@ def _fit_trace(
         typer.echo(f"# picture: {out}")
 
 
-def _sample_client_ids(num_clients: int) -> Ids:
+def _pick_evenly_spaced_clients(num_clients: int) -> Ids:
     import numpy as np
 
     return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
 
 
-def _print_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str) -> None:
+def _print_participation_summary(numbers: dict[str, Any], summary: ScheduleSummary, title: str) -> None:
     from rich.table import Table
     from rich.text import Text
 

@@ -25,29 +25,31 @@ def validate(
     problems: list[Problem] = []
     for file in files:
         try:
-            typer.echo(f"{file}: ok ({_validate_and_summarize(file, overrides or [])})")
+            typer.echo(f"{file}: ok ({_validate_and_summarize_scenario(file, overrides or [])})")
         except ScenarioError as error:
             problems.extend(error.problems)
     if problems:
         raise ScenarioError(list(dict.fromkeys(problems)))
 
 
-def _validate_and_summarize(file: str, overrides: list[str]) -> str:
+def _validate_and_summarize_scenario(file: str, overrides: list[str]) -> str:
     from fedsim.scenario import expand_sweep, find_warnings, load, scenario_hash
 
     scenario = load(file, overrides)
     for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)
     clients = (
-        "clients set by the data" if scenario.num_clients is None else _format_count(scenario.num_clients, "client")
+        "clients set by the data"
+        if scenario.num_clients is None
+        else _format_count_with_noun(scenario.num_clients, "client")
     )
-    parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _format_count(scenario.rounds, "round")]
+    parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _format_count_with_noun(scenario.rounds, "round")]
     if scenario.origin is not None and scenario.origin.search is not None:
-        parts.append(_format_count(scenario.origin.search.options.trials, "trial"))
+        parts.append(_format_count_with_noun(scenario.origin.search.options.trials, "trial"))
     if scenario.sweep:
-        parts.append(_format_count(len(expand_sweep(scenario)), "run"))
+        parts.append(_format_count_with_noun(len(expand_sweep(scenario)), "run"))
     return ", ".join(parts)
 
 
-def _format_count(number: int, noun: str) -> str:
+def _format_count_with_noun(number: int, noun: str) -> str:
     return f"{number:,} {noun}" + ("s" if number != 1 else "")

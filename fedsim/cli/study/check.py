@@ -37,13 +37,13 @@ def check(
     if as_json:
         typer.echo(report.as_json())
     else:
-        _print_results(report)
+        _print_conformance_results(report)
     if report.failed:
         raise typer.Exit(1)
 
 
-def _print_results(report: CheckReport) -> None:
-    """Print each check's outcome, the tested property and the observation, wrapped to the terminal's width."""
+def _print_conformance_results(report: CheckReport) -> None:
+    """Print each conformance check's outcome, the property it tests and what it observed, wrapped to the terminal."""
     column = max(len(row.outcome) for row in report.rows) + 2
     indent, width = " " * column, max(shutil.get_terminal_size().columns, 2 * column)
     wrap = partial(fill, width=width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)

@@ -35,31 +35,39 @@ def plan(
     from fedsim.study.plan import estimate_run
 
     estimate = estimate_run(loaded, probe_rounds=probe_rounds)
-    sections = (_format_settings, _describe_cohorts, _format_requirements, _describe_time_estimate)
+    sections = (
+        _format_scenario_settings,
+        _describe_cohort_sizes,
+        _format_memory_and_disk_needs,
+        _describe_time_estimate,
+    )
     typer.echo("\n\n".join("\n".join(describe(estimate)) for describe in sections))
     estimate.check_capacity()
 
 
-def _format_settings(estimate: RunEstimate) -> list[str]:
-    rows = [(key, _format_value(setting.value), _format_source(setting)) for key, setting in estimate.settings.items()]
+def _format_scenario_settings(estimate: RunEstimate) -> list[str]:
+    rows = [
+        (key, _format_setting_value(setting.value), _format_setting_origin(setting))
+        for key, setting in estimate.settings.items()
+    ]
     key_width, value_width = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
     return ["values", *(f"  {key:<{key_width}}  {value:<{value_width}}  {source}" for key, value, source in rows)]
 
 
-def _format_value(value: Any) -> str:
+def _format_setting_value(value: Any) -> str:
     import json
 
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-def _format_source(setting: ValueWithSource) -> str:
+def _format_setting_origin(setting: ValueWithSource) -> str:
     if setting.location is not None and setting.source in ("file", "base"):
         return f"{setting.location.file}:{setting.location.line}"
     return setting.source
 
 
-def _describe_cohorts(estimate: RunEstimate) -> list[str]:
+def _describe_cohort_sizes(estimate: RunEstimate) -> list[str]:
     cohorts = estimate.cohorts
     observed = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.sampled_rounds:,} rounds"
     sample_note = "" if cohorts.is_exact else f", as in the first {cohorts.sampled_rounds:,} rounds"
@@ -71,7 +79,7 @@ def _describe_cohorts(estimate: RunEstimate) -> list[str]:
     ]
 
 
-def _format_requirements(estimate: RunEstimate) -> list[str]:
+def _format_memory_and_disk_needs(estimate: RunEstimate) -> list[str]:
     from fedsim.engine.run.capacity import format_bytes
 
     rows = [(need.name, format_bytes(need.nbytes), need.resource, need.note) for need in estimate.requirements]
@@ -92,12 +100,12 @@ def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
         return ["time    not estimated: no rounds were run"]
     rounds = f"{estimate.scenario.rounds:,} rounds, {estimate.num_evaluations:,} evaluations"
     return [
-        f"time    {_format_duration(speed.round_s)} per round {_describe_speed_range(speed)}",
+        f"time    {_format_duration(speed.round_s)} per round {_describe_measured_timings(speed)}",
         f"        {_format_duration(estimate.total_s)} in total: {rounds}",
     ]
 
 
-def _describe_speed_range(speed: TrialTimings) -> str:
+def _describe_measured_timings(speed: TrialTimings) -> str:
     return (
         f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
         f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} per evaluation"

@@ -48,12 +48,14 @@ def reproduce(
     fedsim reproduce fedvarp-digits --quick --seeds 2
     """
     if listed:
-        _print_cards()
+        _print_available_cards()
         return
     from fedsim.core import ScenarioError
 
     if card is None:
-        raise ScenarioError("no card given; `fedsim reproduce --list` shows the available cards")
+        raise ScenarioError(
+            "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
+        )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE
     from fedsim.cli.study.compare import print_problem_runs, print_run_result
     from fedsim.study.reproduce import read_card
@@ -77,13 +79,13 @@ def reproduce(
     if not quiet:
         for table in result.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
-    _print_verdicts(result)
+    _print_claim_verdicts(result)
     files = ", ".join((JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE))
     typer.echo(f"\n{result.comparison.folder}/: {files}, and the files of `fedsim compare`")
     print_problem_runs(result.comparison)
 
 
-def _print_verdicts(result: CardResult) -> None:
+def _print_claim_verdicts(result: CardResult) -> None:
     form = ", quick version" if result.quick else ""
     typer.echo(f"\n{result.name}{form}: {result.card.title}")
     width = max(len(tested.verdict_text) for tested in result.claim_results)
@@ -92,7 +94,7 @@ def _print_verdicts(result: CardResult) -> None:
         typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seeds")
 
 
-def _print_cards() -> None:
+def _print_available_cards() -> None:
     from fedsim.study.reproduce import list_builtin_cards, read_card_section
 
     typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs a short version.")

@@ -70,7 +70,9 @@ def sweep(
         )
     if result.scorer is not None:
         typer.echo(f"\n{_describe_best_trial(result)}")
-    typer.echo(f"\n{_build_table(result).as_text()}\n\n{result.folder}/: {CSV_FILE}, and a folder for each run")
+    typer.echo(
+        f"\n{_build_sweep_results_table(result).as_text()}\n\n{result.folder}/: {CSV_FILE}, and a folder for each run"
+    )
     for reason in result.rerun_reasons:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     print_failed_runs((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
@@ -97,7 +99,7 @@ def _describe_best_trial(result: Sweep) -> str:
     return f"best of {len(statuses)} trials ({counts}): trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
 
 
-def _build_table(result: Sweep) -> TextTable:
+def _build_sweep_results_table(result: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.tables import TextTable, format_axis_value, format_number, format_with_interval
     from fedsim.metrics.registry import MAIN_METRICS, get_display_name

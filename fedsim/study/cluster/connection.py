@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 
 
-class _OpenSession:
-    """The cluster address of the open Ray session, if any, and the exit stack that closes the session."""
+class _OpenRaySession:
+    """The driver's connection to Ray: the cluster's address, if any, and the ExitStack that closes it."""
 
     def __init__(self) -> None:
         self.address: str | None = None
@@ -19,13 +19,13 @@ class _OpenSession:
         self.stack.close()
 
 
-_open_session: ContextVar[_OpenSession | None] = ContextVar("session", default=None)
+_open_session: ContextVar[_OpenRaySession | None] = ContextVar("session", default=None)
 
 
 @contextmanager
 def keeping_session_open() -> Iterator[None]:
     """Keep any Ray session that is opened inside this `with` block open until the block ends, so that it is reused."""
-    session = _OpenSession()
+    session = _OpenRaySession()
     token = _open_session.set(session)
     try:
         with session.stack:

@@ -82,8 +82,8 @@ def run_on_cluster(
         from fedsim.backends.ray.version_check import check_versions
 
         signals.reinstall_handlers()  # Ray has replaced the signal handlers.
-        cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
-        dispatcher = _Dispatcher(check_versions(), parallel, signals, on_result, report)
+        cores = _count_cluster_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
+        dispatcher = _ClusterRunDispatcher(check_versions(), parallel, signals, on_result, report)
         grouping = group_runs_into_tasks([job.scenario for job in jobs.values()], cores, lanes=lanes)
         indices = list(jobs)
         report(f"{grouping}{' of' if grouping.num_processes > 1 else ', on'} the cluster at {address}")
@@ -92,7 +92,7 @@ def run_on_cluster(
         )
 
 
-def _count_cores(wanted: int, report: ProgressCallback, *, grow: bool) -> int:
+def _count_cluster_cores(wanted: int, report: ProgressCallback, *, grow: bool) -> int:
     """Return the number of CPU cores in the Ray cluster, up to `wanted`.
 
     Waits until there is at least one. With `grow`, it also asks the autoscaler for more and waits for them.
@@ -121,14 +121,14 @@ def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool)
 
 
 @dataclass(frozen=True)
-class _DispatchGroup:
+class _RayTaskRunGroup:
     """Runs that are sent to the cluster as one Ray task, and the number of times that their process has died."""
 
     jobs: JobsByIndex
     lost: int = 0
 
 
-class _Dispatcher:
+class _ClusterRunDispatcher:
     """Sends groups of runs to the machines of a cluster and stores the results."""
 
     def __init__(
@@ -149,7 +149,7 @@ class _Dispatcher:
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_remote_task)
         self._loss_detector = ClusterLossDetector("run the same command again to continue with the remaining runs")
         self._inputs = SharedInputs(ray.put)
-        self._running: dict[Any, _DispatchGroup] = {}
+        self._running: dict[Any, _RayTaskRunGroup] = {}
         self._store_failed = False
 
     def run(self, groups: list[JobsByIndex], cores: int) -> None:
@@ -158,13 +158,15 @@ class _Dispatcher:
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
             clean_up_study(folder)
-        waiting = deque(map(_DispatchGroup, groups))
+        waiting = deque(map(_RayTaskRunGroup, groups))
         try:
             while waiting or self._running:
                 remaining = len(waiting) + len(self._running)
                 # Machines that join are used. If machines leave, the surplus tasks wait in Ray's queue, which makes
                 # an autoscaler replace the machines.
-                cores = max(cores, _count_cores(min(remaining, self._parallel or remaining), self._report, grow=False))
+                cores = max(
+                    cores, _count_cluster_cores(min(remaining, self._parallel or remaining), self._report, grow=False)
+                )
                 while waiting and len(self._running) < cores:
                     self._send(waiting.popleft())
                 ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
@@ -176,11 +178,13 @@ class _Dispatcher:
             raise
         except BaseException:
             with self._signals.defer_signals():
-                self._interrupt_machines()
+                self._interrupt_ray_tasks()
             raise
 
-    def _send(self, group: _DispatchGroup) -> None:
-        jobs = {index: replace(job, scenario=_attach_study_store(job)) for index, job in group.jobs.items()}
+    def _send(self, group: _RayTaskRunGroup) -> None:
+        jobs = {
+            index: replace(job, scenario=_point_scenario_to_study_database(job)) for index, job in group.jobs.items()
+        }
         paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied}
         paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
         partial_runs = {
@@ -193,8 +197,8 @@ class _Dispatcher:
         )
         self._running[self._task.remote(task)] = group
 
-    def _receive_results(self, task: Any) -> Iterator[_DispatchGroup]:
-        """Store the runs that a Ray task returned, and yield the groups of runs that must be sent again."""
+    def _receive_results(self, task: Any) -> Iterator[_RayTaskRunGroup]:
+        """Save the results of the runs that a Ray task returned, and yield the groups of runs that must be retried."""
         import ray
         from ray.exceptions import RayError, RayTaskError
 
@@ -211,7 +215,7 @@ class _Dispatcher:
         else:
             stopped = {}
             for index, run in runs.items():
-                result = self._store_run(group.jobs[index], run)
+                result = self._save_finished_run(group.jobs[index], run)
                 if run.status == "interrupted":
                     stopped[index] = group.jobs[index]
                 else:
@@ -219,7 +223,7 @@ class _Dispatcher:
             if stopped:
                 yield from self._retry_lost_runs(replace(group, jobs=stopped), "the process received a stop signal")
 
-    def _retry_lost_runs(self, group: _DispatchGroup, cause: str) -> Iterator[_DispatchGroup]:
+    def _retry_lost_runs(self, group: _RayTaskRunGroup, cause: str) -> Iterator[_RayTaskRunGroup]:
         """Yield the groups of runs to send to the cluster again after their process died.
 
         The runs are first retried together and then one by one, so that only the run that causes the crash fails.
@@ -230,7 +234,7 @@ class _Dispatcher:
             yield replace(group, lost=lost)
         elif count > 1:
             self._report(f"restarting {count} runs separately, because their process was lost again: {cause}")
-            yield from (_DispatchGroup({index: job}) for index, job in group.jobs.items())
+            yield from (_RayTaskRunGroup({index: job}) for index, job in group.jobs.items())
         else:
             for index, job in group.jobs.items():
                 text = f"the run's process on the cluster was lost {lost} times: {cause}"
@@ -238,7 +242,7 @@ class _Dispatcher:
                     index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, text)
                 )
 
-    def _store_run(self, job: RunJob, run: FinishedRun) -> RunResult:
+    def _save_finished_run(self, job: RunJob, run: FinishedRun) -> RunResult:
         """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
         try:
             if run.files:
@@ -250,7 +254,7 @@ class _Dispatcher:
 
     def _write_metrics(self, job: RunJob) -> None:
         """Write a run's buffered metrics to the database. If that fails, a later run or study writes them."""
-        store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
+        store = _point_scenario_to_study_database(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
         try:
             deliver_spool(job.folder / SPOOL_FILE, store)
         except Exception as error:  # The run's folder is complete, whatever the database error.
@@ -259,7 +263,7 @@ class _Dispatcher:
                 log.warning("%s cannot be written (%s); the metrics stay buffered in the run folders", store, reason)
             self._store_failed = True
 
-    def _interrupt_machines(self) -> None:
+    def _interrupt_ray_tasks(self) -> None:
         """Interrupt all Ray tasks, and store the checkpoints that they return so that the runs can be resumed."""
         import ray
         from ray.exceptions import RayError
@@ -272,10 +276,10 @@ class _Dispatcher:
         for task in ready:
             with suppress(RayError, FedsimError):
                 for index, run in ray.get(task).items():
-                    self._store_run(self._running[task].jobs[index], run)
+                    self._save_finished_run(self._running[task].jobs[index], run)
 
 
-def _attach_study_store(job: RunJob) -> Scenario:
+def _point_scenario_to_study_database(job: RunJob) -> Scenario:
     """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
     scenario = use_shared_store(job.scenario, job.folder)
     store = scenario.metrics.store

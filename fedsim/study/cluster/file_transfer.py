@@ -85,13 +85,13 @@ class SharedInputs:
 
 def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
     """Download the driver's input files into the folder `root`, unless this machine has identical files already."""
-    if all(_has_digest(path, digest) for path, (digest, _) in files.items()):
+    if all(_file_matches_sha256(path, digest) for path, (digest, _) in files.items()):
         return
     # The leading slash is removed because `root / "/a"` is "/a".
     unpack_files({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
 
 
-def _has_digest(path: str, digest: str) -> bool:
+def _file_matches_sha256(path: str, digest: str) -> bool:
     try:
         return sha256(Path(path).read_bytes()).hexdigest() == digest
     except OSError:

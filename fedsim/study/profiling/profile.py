@@ -44,7 +44,10 @@ class RoundProfile:
 
 @dataclass(frozen=True)
 class Profile:
-    """The result of profiling a run. `rounds` excludes the first round, which is a warm-up."""
+    """The result of `fedsim profile`: the time that each process spent in each phase of each round.
+
+    `rounds` excludes the first round, which is a warm-up.
+    """
 
     name: str
     training_description: str
@@ -62,7 +65,7 @@ class Profile:
 
     @property
     def median_round(self) -> RoundProfile:
-        """The round with the median duration. Of two middle rounds, it is the longer one."""
+        """The profiled round with the median duration. For an even number of rounds, the longer of the middle two."""
         return sorted(self.rounds, key=lambda timing: timing.wall_s)[len(self.rounds) // 2]
 
     def compute_mean_seconds(self, process: str, phase: str) -> float:
@@ -71,7 +74,7 @@ class Profile:
 
 
 @dataclass
-class _PhaseTimes:
+class _RoundPhaseTimestamps:
     """The start time of each phase of one round, and the working and training times that the workers reported."""
 
     times: dict[str, float] = field(default_factory=dict)
@@ -84,13 +87,13 @@ class Profiler(Sink):
 
     def __init__(self) -> None:
         self.session: RunSession | None = None
-        self.phase_times: dict[int, _PhaseTimes] = {}
+        self.phase_times: dict[int, _RoundPhaseTimestamps] = {}
         self.evaluation_seconds: dict[int, float] = {}
         self.end_time = 0.0
 
     def mark_phase_start(self, phase: str, round: int) -> None:
         """Record the current time as the start of a phase of a round. The run calls this at every phase."""
-        marks = self.phase_times.setdefault(round, _PhaseTimes())
+        marks = self.phase_times.setdefault(round, _RoundPhaseTimestamps())
         marks.times[phase] = perf_counter()
         loop = None if self.session is None else self.session.loop
         if phase == "record" and loop is not None:
@@ -106,7 +109,7 @@ class Profiler(Sink):
                 )
 
     def write(self, events: Sequence[Event]) -> None:
-        """Record the duration of each evaluation among the run's metric events."""
+        """Receive a profiled run's metric events, and record the time that each model evaluation took."""
         self.evaluation_seconds |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
     def build_profile(self, serial: bool) -> list[RoundProfile]:
@@ -115,7 +118,7 @@ class Profiler(Sink):
         # A round ends when the next one starts, so that no time is unaccounted for.
         ends = [self.phase_times[number].times["choose"] for number in numbers[1:]] + [self.end_time]
         profiles = [
-            _split_into_phases(
+            _split_round_time_by_phase(
                 number,
                 self.phase_times[number],
                 end,
@@ -127,7 +130,9 @@ class Profiler(Sink):
         return profiles[1:] or profiles
 
 
-def _split_into_phases(round: int, marks: _PhaseTimes, end: float, evaluated: float, serial: bool) -> RoundProfile:
+def _split_round_time_by_phase(
+    round: int, marks: _RoundPhaseTimestamps, end: float, evaluated: float, serial: bool
+) -> RoundProfile:
     """Compute from a round's timestamps how long each process spent in each phase, including time spent waiting."""
     starts = marks.times
     wall = end - starts["choose"]

@@ -26,10 +26,10 @@ TimelineBar = tuple[str, float, float]
 
 
 def build_timeline_bars(timing: RoundProfile) -> dict[str, list[TimelineBar]]:
-    """Return the (phase, start, duration) bars that show one round on a timeline, for each process.
+    """Return, for each process, the (phase, start, duration) bars of a timeline chart of one profiled round.
 
-    On a host, training and reduction alternate batch by batch, but they are drawn as two blocks. All transfer time is
-    drawn before the hosts start.
+    A worker alternates between training clients and summing their updates, but the two phases are drawn as two blocks.
+    All transfer time is drawn before the workers start.
     """
     driver = timing.phases.get("driver", {})
     begin = driver.get("choose", 0.0) + driver.get("ship", 0.0)

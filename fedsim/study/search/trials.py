@@ -52,7 +52,7 @@ class TrialScore:
 
     @property
     def status(self) -> str:
-        """The trial's status: `finished`, `pruned`, `diverged` or `failed`."""
+        """The status of a hyperparameter search trial: `finished`, `pruned`, `diverged` or `failed`."""
         if self.value is None:
             return "pruned" if self.curve else "failed"
         return "finished" if isfinite(self.value) else "diverged"
@@ -68,12 +68,12 @@ class TrialScorer:
 
     @property
     def higher_is_better(self) -> bool:
-        """Whether higher values of the metric are better."""
+        """Whether the hyperparameter search maximizes its metric, as for accuracy, instead of minimizing it."""
         return higher_is_better(self.metric or MAIN_METRICS[0])
 
     @property
     def best_trial(self) -> int | None:
-        """The number of the best finished trial. Ties go to the earliest."""
+        """The number of the best finished trial in a hyperparameter search. Ties go to the earliest trial."""
         values = {
             number: score.value for number, score in self.trials.items() if score.value is not None and score.curve
         }
@@ -106,7 +106,7 @@ class TrialScorer:
             return TrialScore(None, {})
         if self.metric is None:
             self.metric = runs[0].personal_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
-        curves = [self._read_curve(run) for run in runs]
+        curves = [self._read_learning_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)
             for round in curves[0]
@@ -126,7 +126,7 @@ class TrialScorer:
         self.finished_curves.append(curve)
         return TrialScore(value, curve)
 
-    def _read_curve(self, run: RunResult) -> dict[int, float]:
+    def _read_learning_curve(self, run: RunResult) -> dict[int, float]:
         frame = read_rounds_csv(run.folder)
         if self.metric in frame:
             points = frame[["round", self.metric]].dropna()
@@ -148,22 +148,22 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
     ------
     ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
-    study, options = _create_study(), search.options
+    study, options = _create_optuna_study(), search.options
     base = override(scenario, [("sweep", None), ("compare", None)])
     own_stop = remove_stop_target(base.stop)
     axes, scores = _build_search_space(base, search), dict[str, TrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
-        study.sampler = _create_sampler(options.search, derive_key(scenario.seed, "search", first) % 2**32)
+        study.sampler = _create_optuna_sampler(options.search, derive_key(scenario.seed, "search", first) % 2**32)
         proposals = [study.ask(axes) for _ in range(min(options.batch, options.trials - first))]
-        suggested = [_suggest_values(proposal, search) for proposal in proposals]
+        suggested = [_get_trial_hyperparameters(proposal, search) for proposal in proposals]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
         for proposal, values in zip(proposals, suggested, strict=True):
             if repr(values) not in scores:
                 new.setdefault(repr(values), (proposal.number, values))
         # With several seeds, the score is a mean that no single run knows, so pruning is off.
         has_one_seed = search.seeds is None or len(search.seeds) == 1
-        stop = _add_pruning(own_stop, scorer, base.rounds) if options.prune and has_one_seed else own_stop
+        stop = _add_pruning_thresholds(own_stop, scorer, base.rounds) if options.prune and has_one_seed else own_stop
         runs = [_build_trial_runs(base, number, values, search.seeds, stop) for number, values in new.values()]
         if first == 0 and options.metric is not None:
             check_metric_is_reported("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
@@ -173,10 +173,10 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
             scores[key] = scorer.score(results[index * width : (index + 1) * width], stop)
             scorer.trials[new[key][0]] = scores[key]
         for proposal, values in zip(proposals, suggested, strict=True):
-            _report_trial(study, proposal, scores[repr(values)], 1 if scorer.higher_is_better else -1)
+            _report_trial_to_optuna(study, proposal, scores[repr(values)], 1 if scorer.higher_is_better else -1)
 
 
-def _create_study() -> optuna.Study:
+def _create_optuna_study() -> optuna.Study:
     try:
         import optuna
     except ImportError as error:
@@ -186,7 +186,7 @@ def _create_study() -> optuna.Study:
     return optuna.create_study(direction="maximize")
 
 
-def _create_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
+def _create_optuna_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     from optuna.samplers import RandomSampler, TPESampler
 
     # A whole batch is proposed before any result arrives. Without `constant_liar`, its trials would be very similar.
@@ -201,19 +201,19 @@ def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseD
     for key, axis in search.search_space.items():
         if not isinstance(axis, SearchRange):
             space[key] = CategoricalDistribution(range(len(axis)))
-        elif _accepts_only_integers(base, key, axis):
+        elif _is_integer_only_key(base, key, axis):
             space[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
         else:
             space[key] = FloatDistribution(axis.low, axis.high, log=axis.log)
     return space
 
 
-def _accepts_only_integers(base: Scenario, key: str, axis: SearchRange) -> bool:
+def _is_integer_only_key(base: Scenario, key: str, axis: SearchRange) -> bool:
     """Return whether a scenario key accepts only integers, by testing a fractional value from its search range."""
     return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(base, key, axis.low + 0.5)
 
 
-def _suggest_values(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
+def _get_trial_hyperparameters(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
     return {
         key: value if isinstance(axis := search.search_space[key], SearchRange) else axis[value]
         for key, value in trial.params.items()
@@ -234,8 +234,13 @@ def _build_trial_runs(
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]
 
 
-def _add_pruning(stop: EarlyStoppingConfig | None, scorer: TrialScorer, last: int) -> EarlyStoppingConfig | None:
-    """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
+def _add_pruning_thresholds(
+    stop: EarlyStoppingConfig | None, scorer: TrialScorer, last: int
+) -> EarlyStoppingConfig | None:
+    """Return a search trial's scenario with early-stopping thresholds that end (prune) the trial if it does badly.
+
+    The thresholds are not added if the scenario already stops on a different metric.
+    """
     thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (stop is not None and stop.metric not in (None, scorer.metric)):
         return stop
@@ -245,7 +250,7 @@ def _add_pruning(stop: EarlyStoppingConfig | None, scorer: TrialScorer, last: in
     return replace(stop, metric=scorer.metric, worse_than=tuple(joined.items()))
 
 
-def _report_trial(study: optuna.Study, trial: optuna.Trial, score: TrialScore, sign: int) -> None:
+def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: TrialScore, sign: int) -> None:
     """Report a trial's result to Optuna, multiplied by `sign` so that higher is better."""
     from optuna.trial import TrialState
 

@@ -75,7 +75,7 @@ class TuningRequest:
                 raise ScenarioError("--tune-metric: has no effect without --tune; add --tune or remove this option")
             return None
         axes = (
-            {key: _parse_values(key, given) for key, given in tune.items()}
+            {key: _parse_candidate_values(key, given) for key, given in tune.items()}
             if isinstance(tune, Mapping)
             else _parse_tune_options(tune)
         )
@@ -101,11 +101,13 @@ def _parse_tune_options(options: Sequence[str]) -> CandidateValues:
         values = parse_yaml_text(f"[{text}]")
         if not isinstance(values, list):
             raise ScenarioError(f"--tune {option}: the values are not valid YAML; write a list such as KEY=0.1,0.5")
-        candidates[key] = _parse_values(key, values[0] if len(values) == 1 and isinstance(values[0], list) else values)
+        candidates[key] = _parse_candidate_values(
+            key, values[0] if len(values) == 1 and isinstance(values[0], list) else values
+        )
     return candidates
 
 
-def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
+def _parse_candidate_values(key: str, given: Any) -> tuple[Any, ...]:
     listed = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
     values = [convert_to_yaml_value(value, key) for value in listed]
     if not values:
@@ -118,7 +120,10 @@ def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
 
 @dataclass(frozen=True)
 class TuningPoint:
-    """One method with one combination of hyperparameters, as a scenario for tuning and one for the comparison."""
+    """One candidate in a hyperparameter grid search: a method with one combination of values.
+
+    It holds the scenario that scores the candidate, and the scenario to use in the comparison if it is picked.
+    """
 
     label: str
     values: Mapping[str, Any]
@@ -128,7 +133,10 @@ class TuningPoint:
 
 @dataclass(frozen=True)
 class TuningGrid:
-    """All combinations of hyperparameters to try for each compared method, and why some keys are not tuned."""
+    """The hyperparameter combinations that a grid search tries for each compared method.
+
+    It also records why a requested hyperparameter is not tuned for a method.
+    """
 
     request: TuningRequest
     validation_fraction: float | None
@@ -174,9 +182,9 @@ def build_tuning_grid(
     skip_reasons: dict[tuple[str, str], str] = {}
     for label, scenario in scenarios.items():
         for key in request.axes:
-            if _lacks_key(scenario, key):
+            if _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
-            elif any(_do_keys_overlap(key, explicit) for explicit in explicit_keys[label]):
+            elif any(_do_scenario_keys_overlap(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
     _reject_untunable_keys(request.axes, scenarios, skip_reasons)
     tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
@@ -185,7 +193,10 @@ def build_tuning_grid(
         raise ScenarioError(f"--tune: needs {count:,} runs, but at most {MAX_RUNS:,} are allowed; list fewer values")
     first = next(iter(scenarios.values()))
     if any(scenario.validation != first.validation for scenario in scenarios.values()):
-        raise ScenarioError("--tune: the variants differ in `validation`; set it once, for the whole scenario")
+        raise ScenarioError(
+            "--tune: the compared methods have different `validation` settings, but tuning needs one validation split; "
+            "set `validation` once, for the whole scenario"
+        )
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
     validation = None if exact else first.validation or DEFAULT_VALIDATION
     points: list[TuningPoint] = []
@@ -194,7 +205,7 @@ def build_tuning_grid(
         for values in product(*(request.axes[key] for key in keys)) if keys else ():
             settings = dict(zip(keys, values, strict=True))
             try:
-                points.append(_build_tuning_point(label, scenarios[label], settings, validation))
+                points.append(_build_hyperparameter_candidate(label, scenarios[label], settings, validation))
             except ScenarioError as error:
                 where = f"--tune {format_settings(settings)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
@@ -205,7 +216,7 @@ def build_tuning_grid(
     return TuningGrid(request, validation, tuple(islice(fresh, request.num_seeds)), tuple(points), skip_reasons)
 
 
-def _build_tuning_point(
+def _build_hyperparameter_candidate(
     label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None
 ) -> TuningPoint:
     compared = override(scenario, [*values.items(), ("validation", None)])
@@ -214,7 +225,7 @@ def _build_tuning_point(
     return TuningPoint(label, values, replace(tried, name=name, stop=remove_stop_target(tried.stop)), compared)
 
 
-def _do_keys_overlap(first: str, second: str) -> bool:
+def _do_scenario_keys_overlap(first: str, second: str) -> bool:
     """Return whether two scenario keys are equal, or one is inside the other, as `client.lr` is inside `client`.
 
     An alias of a key counts as the key itself.
@@ -223,7 +234,7 @@ def _do_keys_overlap(first: str, second: str) -> bool:
     return first.startswith(second) or second.startswith(first)
 
 
-def _lacks_key(config: Any, key: str) -> bool:
+def _config_lacks_key(config: Any, key: str) -> bool:
     """Return whether a dotted key, such as `strategy.beta`, does not exist in a config object.
 
     Only dataclasses are checked. Below any other value, every key is assumed to exist.
@@ -231,7 +242,7 @@ def _lacks_key(config: Any, key: str) -> bool:
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
-        keys = _list_keys(config)
+        keys = _list_config_keys(config)
         name = resolve_field_name(part, keys)
         if name not in keys:
             return True
@@ -242,7 +253,7 @@ def _lacks_key(config: Any, key: str) -> bool:
 def _reject_untunable_keys(
     axes: CandidateValues, scenarios: Mapping[str, Scenario], skip_reasons: Mapping[tuple[str, str], str]
 ) -> None:
-    """Raise ScenarioError for keys that cannot be tuned for any method."""
+    """Raise ScenarioError if `--tune` names a scenario key that cannot be tuned for any of the compared methods."""
     problems = []
     for key in axes:
         section, _, last = key.rpartition(".")
@@ -250,10 +261,10 @@ def _reject_untunable_keys(
             hint = did_you_mean(key.split(".")[0], TUNABLE_SECTIONS)
             problems.append(f"--tune {key}: only keys under {', '.join(TUNABLE_SECTIONS)} can be tuned{hint}")
         elif all((label, key) in skip_reasons for label in scenarios):
-            lacking = [_lacks_key(scenario, key) for scenario in scenarios.values()]
+            lacking = [_config_lacks_key(scenario, key) for scenario in scenarios.values()]
             if all(lacking):
                 holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())
-                known = {name for config in holders if is_dataclass(config) for name in _list_keys(config)}
+                known = {name for config in holders if is_dataclass(config) for name in _list_config_keys(config)}
                 problems.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
                 problems.append(f"--tune {key}: every strategy with this option sets it explicitly; remove it there")
@@ -261,7 +272,7 @@ def _reject_untunable_keys(
         raise ScenarioError("\n".join(problems))
 
 
-def _list_keys(config: Any) -> Mapping[str, object]:
+def _list_config_keys(config: Any) -> Mapping[str, object]:
     cls: type = type(config)
     return get_config_keys(cls)
 
@@ -314,7 +325,7 @@ def run_grid(
     outcomes = [results[index] for index in range(len(plan))]
     _raise_if_runs_failed(plan, outcomes)
     metric = grid.request.metric or _choose_default_metric(outcomes)
-    final_values = [_read_final_values(outcome, metric, last) for outcome in outcomes]
+    final_values = [_read_final_metric_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
     averaged = min((len(run_values) for run_values in final_values if run_values), default=last)
     width = len(grid.points)
@@ -364,7 +375,7 @@ def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
     return next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])
 
 
-def _read_final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
+def _read_final_metric_values(outcome: RunResult, metric: str, last: int) -> list[float]:
     """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
     if outcome.exit_code:
         return []
