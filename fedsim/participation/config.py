@@ -111,18 +111,18 @@ class Participation(ABC):
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
         if isinstance(self.modulate, Modulation) and self.modulate.needs_probabilities:
-            yield from self._check_modulation(self.modulate, world)
+            yield from self._check_time_varying_pattern(self.modulate, world)
 
     def find_population_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for options that conflict with the number of clients or their probabilities.
+        """Yield (key, error message) for options that do not fit the client count or participation probabilities.
 
-        This method combines `find_problems_in` with the checks of `modulate` and `select`.
+        The checks include the time-varying pattern (`modulate`) and client sampling (`select`).
         """
         yield from self.find_problems_in(world)
         yield from self.find_modifier_problems(world)
 
-    def _check_modulation(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if a modulation cannot be applied to the clients' participation probabilities.
+    def _check_time_varying_pattern(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+        """Yield (key, error message) if a time-varying pattern does not fit the participation probabilities.
 
         Probabilities that are drawn from a distribution are checked later, when the run starts.
         """
@@ -166,7 +166,10 @@ class ParticipationWithProbabilities(Participation):
 
 
 def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-    """Yield the (key, error message) pairs of a nested section, with `key` and a dot added before each key."""
+    """Prefix the key of each validation error with its parent section, for example `size` -> `select.size`.
+
+    The errors are (key, error message) pairs, and `key` names the parent section.
+    """
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 

@@ -75,7 +75,7 @@ class Devices(TracksExplicitKeys):
 
     def build_clock(self, world: EnvironmentInfo) -> VirtualClock:
         """Build the clock that simulates the clients' timing. Raise ScenarioError if the speeds are invalid."""
-        problems = [*self.find_problems(), *self._check_lengths(world)]
+        problems = [*self.find_problems(), *self._check_speed_list_lengths(world)]
         if problems:
             raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in problems))
         speeds = (
@@ -100,9 +100,9 @@ class Devices(TracksExplicitKeys):
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for speed lists of the wrong length, and for each error in the device file."""
-        yield from self._check_lengths(world)
+        yield from self._check_speed_list_lengths(world)
         pickled = self.file is not None and fedscale.is_pickled(resolve_path(self.file, world.folder))
-        batch = self._check_batch_size(pickled)
+        batch = self._check_fedscale_batch_size(pickled)
         if batch is not None:
             yield "batch_size", batch
         elif self.file is not None:
@@ -111,13 +111,16 @@ class Devices(TracksExplicitKeys):
             except ScenarioError as error:
                 yield from (("file", line) for line in str(error).splitlines())
 
-    def _check_batch_size(self, pickled: bool) -> str | None:
-        """Return an error message if `batch_size` is missing for a FedScale file, or is set without such a file."""
+    def _check_fedscale_batch_size(self, pickled: bool) -> str | None:
+        """Return an error message if `devices.batch_size` is missing although speeds come from a FedScale device file.
+
+        Setting it without such a file is an error too.
+        """
         if pickled and self.batch_size is None:
             return "is required, because FedScale's file gives milliseconds per example"
         return "is for FedScale's device file only; remove it" if self.batch_size is not None and not pickled else None
 
-    def _check_lengths(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+    def _check_speed_list_lengths(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         for name in _SPEEDS:
             value = getattr(self, name)
             if isinstance(value, (tuple, list)) and len(value) != world.num_clients:
@@ -127,7 +130,7 @@ class Devices(TracksExplicitKeys):
         path = resolve_path(str(self.file), world.folder)
         if fedscale.is_pickled(path):
             if self.batch_size is None:
-                raise ScenarioError(f"devices.batch_size: {self._check_batch_size(True)}")
+                raise ScenarioError(f"devices.batch_size: {self._check_fedscale_batch_size(True)}")
             return fedscale.read_speeds(path, world.num_clients, self.batch_size)
         table = read_table(path, ("client", *_SPEEDS), self.decimal)
         clients = table.columns["client"]
@@ -172,7 +175,10 @@ def build_process_and_clock(
 def _apply_over_selection(
     selection: ClientSelection | Uniform, devices: Devices, world: EnvironmentInfo
 ) -> ClientSelection | Uniform:
-    """Return a copy of a client sampling config that samples more clients, by the over-selection factor."""
+    """Return a copy of a client sampling config whose sample size is multiplied by the over-selection factor.
+
+    The server invites these extra clients so that it need not wait for stragglers.
+    """
     invited = devices.count_invited_clients(selection.size)
     if invited > world.num_clients:
         text = f"{devices.invite:g} x {selection.size} = {invited} clients, but there are {world.num_clients}"

@@ -32,7 +32,7 @@ class ProbabilityDistribution(ABC):
         """Return each client's participation probability, which must be in (0, 1]."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for options of the distribution that contradict each other."""
+        """Yield (key, error message) for contradictory options in a distribution of participation probabilities."""
         yield from ()
 
 
@@ -84,7 +84,7 @@ class TwoLevelProbabilities(ProbabilityDistribution):
         return np.where(np.arange(world.num_clients) < round(self.share * world.num_clients), self.high, self.low)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if `low` exceeds `high`."""
+        """Yield (key, error message) if the participation probability `low` exceeds the probability `high`."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 
@@ -125,7 +125,7 @@ class UniformProbabilities(ProbabilityDistribution):
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if `low` exceeds `high`."""
+        """Yield (key, error message) if the lowest participation probability (`low`) exceeds the highest (`high`)."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 

@@ -55,7 +55,7 @@ def read_availability_windows(path: Path, num_clients: int | None = None) -> tup
             lengths[client] = finish[0]
             # FedScale's windows include their end, and fedsim's do not.
             rows += [(client, float(a), float(np.nextafter(b, np.inf))) for a, b in zip(start, end, strict=True)]
-    _raise_problems(path, problems)
+    _raise_device_file_errors(path, problems)
     if not rows:
         raise ScenarioError(f"{path}: no device is ever available; the trace needs at least one availability window")
     clients, starts, ends = zip(*rows, strict=True)
@@ -72,7 +72,7 @@ def read_speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
             problems.append(f"entry {name!r} must have positive numbers under `computation` and `communication`")
         else:
             capacities[client] = pair
-    _raise_problems(path, problems)
+    _raise_device_file_errors(path, problems)
     # A kilobit has 1024 bits. Upload and download have the same bandwidth.
     steps, bandwidth = 1000.0 / (FORWARD_PASSES_PER_STEP * batch_size * capacities[:, 0]), capacities[:, 1] * 1024 / 8
     return [steps, bandwidth, bandwidth.copy()]
@@ -101,7 +101,7 @@ def _to_finite_vector(values: object) -> Vector | None:
     return vector if vector.ndim == 1 and np.isfinite(vector).all() else None
 
 
-def _raise_problems(path: Path, problems: Sequence[str], limit: int = 20) -> None:
+def _raise_device_file_errors(path: Path, problems: Sequence[str], limit: int = 20) -> None:
     unique = list(dict.fromkeys(problems))
     lines = unique if len(unique) <= limit else [*unique[:limit], f"... and {len(unique) - limit} more"]
     if lines:

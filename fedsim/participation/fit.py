@@ -87,7 +87,11 @@ def fit_cyclic(available: AvailabilityMatrix) -> FittedProcess:
 
 
 def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tuple[float, int]:
-    """Return the error rate of the best cyclic fit with this period, and the length of its availability window."""
+    """Fit periodic client availability with a given period to a trace, and return the error and the window length.
+
+    The error is the share of (round, client) pairs that differ. The window is the part of a period in which a client is
+    available.
+    """
     rounds, clients = available.shape
     window = min(max(1, round(period * float(available.mean()))), period)
     folded = np.zeros((period, clients))

@@ -48,7 +48,10 @@ class ProcessWithoutHeldOutClients:
 
     @property
     def probabilities(self) -> Vector | None:
-        """Each client's participation probability. Held-out clients keep theirs, so strategies can divide by it."""
+        """Each client's participation probability before some clients were held out of training.
+
+        The values of held-out clients are not set to 0, because strategies divide by these probabilities.
+        """
         return self.process.probabilities
 
     def cohort(self, round: int) -> Ids:

@@ -26,7 +26,10 @@ def get_period(process: ParticipationProcess) -> int | None:
 
 
 def compute_common_period(periods: list[int | None]) -> int | None:
-    """Return the least common multiple of the periods, or None if one of them is unknown."""
+    """Return the number of rounds after which several periodic participation patterns all repeat.
+
+    This is the least common multiple of their periods, or None if one period is unknown.
+    """
     known = [period for period in periods if period is not None]
     return lcm(*known) if len(known) == len(periods) else None
 
@@ -41,9 +44,10 @@ def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector
 
 
 def are_periods_independent(periods: list[int | None]) -> bool:
-    """Return whether periodic sequences with these periods are uncorrelated, so that their means can be multiplied.
+    """Return whether participation patterns with these periods (in rounds) are uncorrelated over time.
 
-    This holds if the periods are pairwise coprime, or if at most one factor varies.
+    If so, their mean probabilities can be multiplied. This holds if the periods are pairwise coprime, or if at most one
+    pattern varies.
 
     >>> are_periods_independent([1, 20, 7])
     True
@@ -63,10 +67,9 @@ def are_periods_independent(periods: list[int | None]) -> bool:
 def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vector | None = None) -> Vector | None:
     """Return each client's participation probability, averaged over one period of a participation process.
 
-    The result is None if the probabilities are unknown or the average would take too long to compute.
-
-    `closed_form` is the exact result for uncorrelated factors. It is used wherever it agrees with the average, because
-    it has no rounding error.
+    The result is None if the probabilities are unknown or the average would take too long to compute. `closed_form`
+    holds the same probabilities from a formula that assumes uncorrelated participation patterns. It is used wherever it
+    agrees with the average, because it has no rounding error.
     """
     rounds = get_period(process)
     if rounds is None or rounds > MAX_PERIOD or rounds * process.num_clients > MAX_CLIENT_ROUNDS:

@@ -39,14 +39,16 @@ class CustomProcess:
             values = np.asarray(self.inner.cohort(round))
         ids = np.unique(values)
         if values.ndim != 1 or (values.size and values.dtype.kind not in "iu"):
-            raise self._build_error(
+            raise self._build_plugin_error(
                 f"cohort({round}) must return a list of client ids, got {values.dtype} of shape {values.shape}"
             )
         if ids.size != values.size:
-            raise self._build_error(f"cohort({round}) names a client twice; each client ID must appear only once")
+            raise self._build_plugin_error(
+                f"cohort({round}) names a client twice; each client ID must appear only once"
+            )
         if ids.size and not (ids[0] >= 0 and ids[-1] < self.num_clients):
             outside = ids[0] if ids[0] < 0 else ids[-1]
-            raise self._build_error(
+            raise self._build_plugin_error(
                 f"cohort({round}): client {outside} does not exist (client IDs are 0 to {self.num_clients - 1})"
             )
         return ids.astype(np.int64)
@@ -58,7 +60,7 @@ class CustomProcess:
             reported = getattr(self.inner, "probabilities", None)
             values = None if reported is None else np.asarray(reported, dtype=np.float64)
         if values is not None and (values.shape != (self.num_clients,) or not ((values > 0) & (values <= 1)).all()):
-            raise self._build_error(f"probabilities must be {self.num_clients} numbers in (0, 1], or None")
+            raise self._build_plugin_error(f"probabilities must be {self.num_clients} numbers in (0, 1], or None")
         return values
 
     @property
@@ -78,7 +80,7 @@ class CustomProcess:
             value = self.inner.expected(round)
             values = None if value is None else np.asarray(value, dtype=np.float64)
         if values is not None and (values.shape != (self.num_clients,) or not ((values >= 0) & (values <= 1)).all()):
-            raise self._build_error(
+            raise self._build_plugin_error(
                 f"expected({round}) must return {self.num_clients} probabilities in [0, 1], or None"
             )
         return values
@@ -87,7 +89,7 @@ class CustomProcess:
     def _has_expected_method(self) -> bool:
         return callable(getattr(self.inner, "expected", None))
 
-    def _build_error(self, text: str) -> PluginError:
+    def _build_plugin_error(self, text: str) -> PluginError:
         return PluginError(f"{self.reference}: {self.location}: {text}")
 
 
@@ -118,7 +120,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     location, is_factory = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
 
     def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
-        world = _shorten_seed(world)
+        world = _reduce_seed_to_63_bits(world)
         with running_user_code(str(plugin_ref.text), world.seed):
             arguments = dict.fromkeys(world_parameters, world)
             inner = target(**arguments, **self.options()) if is_factory else plugin_ref.copy_target()
@@ -129,7 +131,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         return CustomProcess(world.num_clients, inner, str(plugin_ref.text), location, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
-        methods = {"process": Participation.process, "build_base_process": _wrap_subclass_builder(target, plugin_ref)}
+        methods = {
+            "process": Participation.process,
+            "build_base_process": _wrap_user_process_builder(target, plugin_ref),
+        }
         return build_plugin_config(
             extension_point, plugin_ref, "kind", target, methods=methods, wrapped_methods=GUARDED_METHODS
         )
@@ -144,17 +149,17 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     )
 
 
-def _shorten_seed(world: EnvironmentInfo) -> EnvironmentInfo:
+def _reduce_seed_to_63_bits(world: EnvironmentInfo) -> EnvironmentInfo:
     """Reduce the seed to 63 bits for user code, because PyTorch rejects the 128-bit seeds of nested processes."""
     return replace(world, seed=world.seed % 2**63)
 
 
-def _wrap_subclass_builder(target: Any, plugin_ref: PluginRef) -> Any:
+def _wrap_user_process_builder(target: Any, plugin_ref: PluginRef) -> Any:
     user_method = target.build_base_process if target.process is Participation.process else target.process
     build, location = wrap_user_method(user_method, str(plugin_ref.text)), plugin_ref.location
 
     def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
-        world = _shorten_seed(world)
+        world = _reduce_seed_to_63_bits(world)
         return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), location, world.seed)
 
     return process

@@ -68,7 +68,7 @@ def _reject_fixed_schedules(config: Participation) -> None:
 
 
 def freeze_per_run_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
-    """Return a copy of a participation config in which a new seed changes only the participants of each round.
+    """Return a copy of a participation config from which the probe can resample cohorts by changing the seed.
 
     Values that are drawn once per run (the clients' probabilities and random graphs) are replaced with constants.
 

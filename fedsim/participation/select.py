@@ -63,8 +63,11 @@ class SelectedProcess:
         return sample_clients(self.inner.cohort(round), self.size, self.seed, "participation.select", round)
 
     @property
-    def _inner_cohort_size(self) -> int | None:
-        """The number of available clients if it is constant and all subsets are equally likely, and None otherwise."""
+    def _fixed_available_client_count(self) -> int | None:
+        """The number of available clients per round before the server samples from them, or None.
+
+        It is known only if that number is constant and all sets of clients of that size are equally likely.
+        """
         count: int | None = getattr(self.inner, "fixed_size", None)
         return count
 
@@ -75,7 +78,7 @@ class SelectedProcess:
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it has no closed form."""
-        if self._inner_cohort_size is not None:
+        if self._fixed_available_client_count is not None:
             return self.probabilities
         available = periodicity.get_round_probabilities(self.inner, round)
         if available is None or not ((available == 0) | (available == 1)).all():
@@ -87,6 +90,9 @@ class SelectedProcess:
     def probabilities(self) -> Vector | None:
         """The fraction of rounds in which each client takes part, or None if it has no closed form."""
         base = self.inner.probabilities
-        if base is not None and self._inner_cohort_size is not None:
-            return np.asarray(base * (min(self.size, self._inner_cohort_size) / self._inner_cohort_size), np.float64)
+        if base is not None and self._fixed_available_client_count is not None:
+            return np.asarray(
+                base * (min(self.size, self._fixed_available_client_count) / self._fixed_available_client_count),
+                np.float64,
+            )
         return None if base is None else periodicity.compute_mean_probabilities(self)

@@ -127,15 +127,15 @@ class ScheduleHash:
         self._digest = sha256()
 
     def update(self, cohort: Ids) -> None:
-        """Add the client IDs of the next round to the hash."""
+        """Add the IDs of the next round's participants to the running hash of the participation schedule."""
         self.add_bytes(pack_cohort_bits(cohort, self.num_clients).tobytes())
 
     def add_bytes(self, encoded: bytes) -> None:
-        """Add a round that is already encoded as bytes to the hash."""
+        """Add one round's participants, already encoded as bytes, to the running hash of the participation schedule."""
         self._digest.update(encoded)
 
     def hexdigest(self) -> str:
-        """Return the hash of all rounds added so far, in hexadecimal. More rounds can be added afterward."""
+        """Return the hexadecimal hash of the participants of all rounds so far. More rounds can be added afterward."""
         return self._digest.hexdigest()
 
 

@@ -47,7 +47,7 @@ class LogNormalSpeeds(SpeedDistribution):
 
 @dataclass(frozen=True, kw_only=True)
 class TwoSpeeds(SpeedDistribution):
-    """Two speeds: the first `share` of the clients get `high`, and the others get `low`."""
+    """Fast and slow clients: the first fraction `share` of the clients has the speed `high`, and the rest has `low`."""
 
     law: Literal["two_level"] = "two_level"
     share: Annotated[float, Ge(0), Le(1)] = 0.5
@@ -77,7 +77,7 @@ class UniformSpeeds(SpeedDistribution):
         return self.low + (self.high - self.low) * rng.random(num_clients)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if `low` exceeds `high`."""
+        """Yield (key, error message) if the lowest client speed (`low`) exceeds the highest (`high`)."""
         if self.low > self.high:
             yield "low", f"must not exceed high ({self.high:g}), got {self.low:g}"
 

@@ -46,7 +46,10 @@ class NumericTable:
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
     def raise_problems(self, problems: list[Problem]) -> None:
-        """Raise a ScenarioError that lists `problems` and the rows that could not be parsed, if there are any."""
+        """Raise one ScenarioError with all errors in a table file, if there are any.
+
+        It lists the caller's `problems` and the rows that could not be parsed as numbers.
+        """
         raise_problems(self.path, [*self.parse_problems, *problems])
 
 

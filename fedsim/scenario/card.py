@@ -116,7 +116,10 @@ class Card:
         return tuple(dict.fromkeys(name for name in named if name != ROUNDS_TO_TARGET))
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for unknown metrics, and if `rounds_to_target` is used without a target value."""
+        """Yield (key, error message) for invalid metrics in the description of a paper's experiment.
+
+        A metric is invalid if it is unknown, or if it is `rounds_to_target` and no target value is given.
+        """
         for index, claim in enumerate(self.claims):
             if claim.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"claims.{index}.metric", MISSING_TARGET_MESSAGE

@@ -51,18 +51,18 @@ class Claim:
 
     @property
     def comparison_kind(self) -> ComparisonKind:
-        """The kind of comparison that the claim makes: "above", "below" or "within"."""
+        """Whether a paper claims that a metric is "above", "below" or "within" a margin of its baseline."""
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property
     def compared_with(self) -> str | float:
-        """What the claim compares its strategy with: the label of another `compare:` entry, or a number."""
+        """The baseline of a paper's claim: the label of another strategy under `compare:`, or a fixed number."""
         value: str | float | None = getattr(self, self.comparison_kind)
         assert value is not None, "a validated claim has exactly one side"
         return value
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for each way in which the claim is incomplete or cannot be tested."""
+        """Yield (key, error message) if a paper's claim in a reproduction card is incomplete or cannot be tested."""
         given = [side for side in ("above", "below", "within") if getattr(self, side) is not None]
         if len(given) != 1:
             yield (
@@ -86,7 +86,7 @@ class Claim:
         yield from check_measure(self.metric, self.at)
 
     def __str__(self) -> str:
-        """Return the claim as a short formula.
+        """Return a paper's claim as a short formula that compares a metric with its baseline.
 
         >>> print(Claim(says="", metric="test_loss", of="a", below="b", times=0.5, by=0.1))
         test_loss of a below 0.5 x b by 0.1
@@ -98,7 +98,7 @@ class Claim:
 
 
 def check_measure(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
-    """Yield (key, error message) if a metric is unknown, or cannot be read at the requested round."""
+    """Yield (key, error message) if a paper's claim or result uses an unknown metric or an inapplicable round."""
     if metric == ROUNDS_TO_TARGET:
         if at is not None:
             yield "at", f"does not apply to {ROUNDS_TO_TARGET}, which is one number per run; remove it"

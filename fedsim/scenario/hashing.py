@@ -98,9 +98,10 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = Non
 
 
 def list_compatible_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
-    """Return all hashes under which this or an earlier release may have stored a run of a scenario.
+    """Return all hashes that can identify a stored run of a scenario, including those of earlier fedsim releases.
 
-    They are the current hash, the hash of file names instead of contents, and the hash of release 0.1.
+    They are the current hash, a hash that uses the names of input files instead of their contents, and the hash of
+    release 0.1.
     """
     by_name = _collect_hashed_settings(scenario, ())
     release_0_1 = dict(by_name)

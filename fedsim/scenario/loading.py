@@ -82,7 +82,7 @@ def load(path: str | os.PathLike[str], overrides: Overrides = ()) -> Scenario:
     ...     load(file, ["rounds=3"]).rounds
     3
     """
-    return _validate(_insert_provided_objects(read_scenario(path, overrides)))
+    return _validate_scenario(_resolve_python_object_references(read_scenario(path, overrides)))
 
 
 def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: str | None = None) -> Scenario:
@@ -109,7 +109,7 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
     >>> scenario.rounds, scenario.num_clients
     (5, 4)
     """
-    return _validate(_insert_provided_objects(read_mapping(mapping, overrides, folder)))
+    return _validate_scenario(_resolve_python_object_references(read_mapping(mapping, overrides, folder)))
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
@@ -137,7 +137,7 @@ def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     >>> override(scenario, ["client.lr=0.5"]).client.lr
     0.5
     """
-    return _validate(_reread_with_overrides(scenario, overrides))
+    return _validate_scenario(_reread_with_overrides(scenario, overrides))
 
 
 def apply_quick_overrides(scenario: Scenario) -> Scenario:
@@ -169,7 +169,7 @@ def apply_quick_overrides(scenario: Scenario) -> Scenario:
     raw, quick_node = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
     if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
-    return _validate(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
+    return _validate_scenario(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
 
 
 def expand_sweep(
@@ -203,7 +203,7 @@ def expand_sweep(
         raw = read_mapping(source, overrides, None)
     else:
         raw = read_scenario(source, overrides)
-    scenario = _validate(raw)
+    scenario = _validate_scenario(raw)
     sweep = None if raw.tree is None else raw.tree.entries.get("sweep")
     if raw.tree is None or scenario.sweep is None or sweep is None or not isinstance(sweep.node, MappingNode):
         return [scenario]
@@ -218,7 +218,7 @@ def expand_sweep(
     problems: dict[Problem, None] = {}
     for values in product(*axes.values()):
         try:
-            runs.append(_validate(apply_overrides(single, list(zip(axes, values, strict=True)))))
+            runs.append(_validate_scenario(apply_overrides(single, list(zip(axes, values, strict=True)))))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
     problems |= {} if problems else dict.fromkeys(_find_duplicate_sweep_values(runs, axes, scenario.sweep))
@@ -230,7 +230,7 @@ def expand_sweep(
 def _find_duplicate_sweep_values(
     runs: Sequence[Scenario], axes: Mapping[str, Sequence[Node]], sweep: Mapping[str, Any]
 ) -> Iterator[Problem]:
-    """Yield an error for each sweep value that is written differently from an earlier one but means the same."""
+    """Yield an error for each value under `sweep:` that repeats an earlier value in a different notation."""
     stride = len(runs)
     for key, items in axes.items():
         stride //= len(items)  # The last key varies fastest.
@@ -243,19 +243,19 @@ def _find_duplicate_sweep_values(
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
-    """Return the parsed input of a scenario with overrides applied.
+    """Apply overrides to the parsed YAML from which a scenario was loaded, and return the result.
 
-    If the scenario no longer matches the input that it was read from, its current fields are used as the input.
+    If the scenario object was changed after loading, its current fields are used instead of that YAML.
     """
-    if scenario.origin is not None and _validate(reread_tree(scenario.origin, ())) == scenario:
+    if scenario.origin is not None and _validate_scenario(reread_tree(scenario.origin, ())) == scenario:
         return reread_tree(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder)
 
 
-def _validate(raw: RawScenario) -> Scenario:
+def _validate_scenario(raw: RawScenario) -> Scenario:
     """Validate a parsed scenario: first its structure, then each section, and then the combination of sections."""
     if raw.tree is None:
-        raise ScenarioError(_sort_problems(raw.problems, raw.file))
+        raise ScenarioError(_sort_errors_by_location(raw.problems, raw.file))
     report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), get_input_folder(raw.tree, raw.folder))
     full_tree = raw.tree
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
@@ -284,14 +284,14 @@ def _validate(raw: RawScenario) -> Scenario:
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
         try:
-            built_variants = _build_variants(replace(raw, problems=()), tree, str(valid["name"]), raw_variants)
+            built_variants = _build_compare_scenarios(replace(raw, problems=()), tree, str(valid["name"]), raw_variants)
         except ScenarioError as error:
             report.problems.extend(error.problems)
-    problems = _sort_problems(report.problems, raw.file)
+    problems = _sort_errors_by_location(report.problems, raw.file)
     if problems:
         raise ScenarioError(problems)
     if search is not None:
-        _check_search_bounds(raw, tree, search)
+        _check_hyperparameter_bounds(raw, tree, search)
         valid["sweep"] = None  # Its lists are now part of the search space.
     if report.expanded_shorthand:
         full_tree = expand_all_shorthands(full_tree, Scenario, report.folder)
@@ -301,16 +301,19 @@ def _validate(raw: RawScenario) -> Scenario:
     return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
 
 
-def _build_variants(
+def _build_compare_scenarios(
     raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[variants.RawVariant]
 ) -> list[Variant]:
-    """Build a complete scenario for each variant under `compare:`. Raise ScenarioError with the errors of all."""
+    """Build a complete scenario for each `compare:` entry that overrides scenario keys.
+
+    Raise one ScenarioError that lists the errors of all entries.
+    """
     built: list[Variant] = []
     problems: dict[Problem, None] = {}
     for variant in raw_variants:
         values = [*variant.overrides.items(), ("name", variants.build_run_name(name, variant))]
         try:
-            scenario = _validate(
+            scenario = _validate_scenario(
                 apply_overrides(replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS)), values)
             )
         except ScenarioError as error:
@@ -325,21 +328,21 @@ def _build_variants(
                 )
             )
     if problems:
-        raise ScenarioError(_sort_problems(list(problems), raw.file))
+        raise ScenarioError(_sort_errors_by_location(list(problems), raw.file))
     return built
 
 
-def _check_search_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
+def _check_hyperparameter_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
     """Raise ScenarioError if a bound or a listed value of a hyperparameter search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
     base = replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS))
     for key, node in search.values_to_validate:
         try:
-            _validate(apply_overrides(base, [(key, node)]))
+            _validate_scenario(apply_overrides(base, [(key, node)]))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
     if problems:
-        raise ScenarioError(_sort_problems(list(problems), raw.file))
+        raise ScenarioError(_sort_errors_by_location(list(problems), raw.file))
 
 
 def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
@@ -368,12 +371,12 @@ def _find_sweep_problems(
         if first not in known:
             yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
-        for index in _find_repeated_positions(values):
+        for index in _find_duplicate_value_indices(values):
             yield ("sweep", key, str(index)), f"{format_value(values[index])} is listed twice; remove the duplicate"
 
 
-def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:
-    """Yield the positions of the values that equal an earlier one. 1 equals 1.0, but 1 does not equal true."""
+def _find_duplicate_value_indices(values: Sequence[Any]) -> Iterator[int]:
+    """Yield the list indices of the sweep values that repeat an earlier value. 1 equals 1.0, but not true."""
     scalars: set[tuple[bool, Any]] = set()  # A set keeps a long list of seeds from taking quadratic time.
     others: list[Any] = []
     for index, value in enumerate(values):
@@ -388,8 +391,11 @@ def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:
             others.append(value)
 
 
-def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
-    """Remove duplicate errors and sort the rest by line: first the scenario file, then its base, then overrides."""
+def _sort_errors_by_location(problems: Sequence[Problem], file: str) -> list[Problem]:
+    """Remove duplicate validation errors of a scenario, and sort the rest by file and line.
+
+    Errors in the scenario file come first, then those in the file that it extends, and then those in overrides.
+    """
 
     def rank(problem: Problem) -> int:
         return 2 if problem.column == 0 else 0 if problem.file == file else 1
@@ -406,7 +412,10 @@ _provided_objects: ContextVar[Overrides] = ContextVar("objects", default=())
 
 @contextmanager
 def providing_objects(values: Overrides) -> Iterator[None]:
-    """Within this context, resolve references such as `object:Net` to the matching objects in `values`."""
+    """Context manager that lets a scenario refer to in-memory Python objects, such as a model class.
+
+    While it is active, a reference such as `object:Net` resolves to the matching object in `values`.
+    """
     token = _provided_objects.set(values)
     try:
         yield
@@ -414,8 +423,11 @@ def providing_objects(values: Overrides) -> Iterator[None]:
         _provided_objects.reset(token)
 
 
-def _insert_provided_objects(raw: RawScenario) -> RawScenario:
-    """Replace references such as `object:Net` in a parsed scenario with the objects given to `providing_objects`."""
+def _resolve_python_object_references(raw: RawScenario) -> RawScenario:
+    """Replace references such as `object:Net` in a parsed scenario with the Python objects that they name.
+
+    The caller registers these objects with the context manager `providing_objects`.
+    """
     if raw.tree is None or not _provided_objects.get():
         return raw
     tree = _replace_object_references(raw.tree, ())

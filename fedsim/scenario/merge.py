@@ -58,8 +58,8 @@ def merge_trees(
     }
     override = normalize_key_spelling(override, allowed, report.folder, scalars)
     merged = (
-        _keep_common_entries(base, override, annotation, report.folder)
-        if _selects_another_class(base, override, annotation)
+        _keep_options_valid_for_new_class(base, override, annotation, report.folder)
+        if _override_changes_config_class(base, override, annotation)
         else dict(base.entries)
     )
     for name, entry in override.entries.items():
@@ -72,7 +72,7 @@ def merge_trees(
     return MappingNode(merged, base.location)
 
 
-def _selects_another_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
+def _override_changes_config_class(base: MappingNode, override: MappingNode, annotation: Any) -> bool:
     allowed = get_allowed_values(annotation)
     if allowed.tag_key is None or allowed.tag_key not in override.entries:
         return False
@@ -82,10 +82,13 @@ def _selects_another_class(base: MappingNode, override: MappingNode, annotation:
     return before is not None and bool(before != to_plain_value(override.entries[allowed.tag_key].node))
 
 
-def _keep_common_entries(
+def _keep_options_valid_for_new_class(
     base: MappingNode, override: MappingNode, annotation: Any, folder: str
 ) -> dict[str, MappingEntry]:
-    """Return the options in `base` that still apply after an override selects a different config class."""
+    """Return the options of a scenario section that remain valid when an override changes its `kind` or `name`.
+
+    For example, `engine.nodes` is kept when the engine changes from `serial` to `ray`.
+    """
     allowed = get_allowed_values(annotation)
     old, new = (
         allowed.choose_class(
@@ -119,7 +122,10 @@ def _merge_list_items(
 
 
 def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
-    """Group overrides by nesting depth, so that `a.b` is applied after `a` regardless of their given order."""
+    """Group scenario overrides by the depth of their dotted keys.
+
+    This lets fedsim apply `client.lr` after `client`, regardless of the order in which the user gave them.
+    """
     given = {dotted for dotted, _ in values}
     depths = [sum(dotted.startswith(f"{parent}.") for parent in given) for dotted, _ in values]
     for depth in sorted({*depths}):
@@ -127,7 +133,10 @@ def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tupl
 
 
 def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """Remove the overrides that a later override makes obsolete, as `a={b: 2}` or `a=null` does for `a.b=1`."""
+    """Remove the scenario overrides that a later override makes obsolete.
+
+    For example, `a={b: 2}` or `a=null` makes an earlier `a.b=1` obsolete.
+    """
 
     def supersedes(value: tuple[str, Node], dotted: str) -> bool:
         parent, node = value
@@ -143,7 +152,7 @@ def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]
 
 
 def find_tagged_keys(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
-    """Yield the dotted keys at which an override selects a config class, as `engine={kind: ray}` does.
+    """Yield the scenario keys at which an override names a section's type, as `engine={kind: ray}` does.
 
     `get_type` returns the type annotation of a dotted key.
     """
@@ -174,7 +183,10 @@ def set_null(node: Node, path: Sequence[str]) -> Node:
 
 
 def build_tree(values: Sequence[tuple[str, Node]], report: ValidationContext) -> MappingNode:
-    """Build a tree from dotted keys: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}. For a repeated key, the last value wins."""
+    """Build a nested YAML mapping from scenario overrides: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}.
+
+    For a repeated key, the last value wins.
+    """
     root: dict[str, Any] = {}
     for dotted, node in values:
         names = split_key(dotted)
@@ -187,11 +199,13 @@ def build_tree(values: Sequence[tuple[str, Node]], report: ValidationContext) ->
         for name in names[:-1]:
             level = level.setdefault(name, {})
         level[names[-1]] = node
-    return _build_tree(root)
+    return _nested_dict_to_yaml_node(root)
 
 
 def split_key(dotted: str) -> list[str]:
-    """Split a dotted key into a path. The keys under `sweep:` contain dots and are not split.
+    """Split a dotted scenario key, such as `client.lr`, into its parts.
+
+    The keys under `sweep:` contain dots themselves and are not split.
 
     >>> split_key("client.lr"), split_key("sweep.client.lr"), split_key("sweep.client.lr.0")
     (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])
@@ -203,7 +217,9 @@ def split_key(dotted: str) -> list[str]:
     return [first, ".".join(rest), *index]
 
 
-def _build_tree(level: dict[str, Any]) -> MappingNode:
-    nodes = {name: _build_tree(value) if isinstance(value, dict) else value for name, value in level.items()}
+def _nested_dict_to_yaml_node(level: dict[str, Any]) -> MappingNode:
+    nodes = {
+        name: _nested_dict_to_yaml_node(value) if isinstance(value, dict) else value for name, value in level.items()
+    }
     entries = {name: MappingEntry(node.location, node) for name, node in nodes.items()}
     return MappingNode(entries, next((node.location for node in nodes.values()), SourceLocation("")))

@@ -26,7 +26,7 @@ def format_value(value: Any) -> str:
     if isinstance(value, float):
         return repr(value).replace("nan", ".nan").replace("inf", ".inf")
     if isinstance(value, Mapping):
-        return f"a mapping with {_format_names(value)}" if value else "an empty mapping"
+        return f"a mapping with {_format_truncated_name_list(value)}" if value else "an empty mapping"
     if isinstance(value, Sequence):
         return f"a list of {len(value)}" if value else "an empty list"
     text = str(getattr(value, "__qualname__", value))  # Show a function or class by its name.
@@ -44,7 +44,7 @@ def escape_control_characters(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
-def _format_names(names: Iterable[Any]) -> str:
+def _format_truncated_name_list(names: Iterable[Any]) -> str:
     shown = [str(name)[:_MAX_TEXT] for name in names]
     return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
 
@@ -78,7 +78,7 @@ def describe_type(annotation: Any, limits: str = "") -> str:
     """
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return describe_type(parts[0], limits + _describe_limits(parts[0], parts[1:]))
+        return describe_type(parts[0], limits + _describe_value_constraints(parts[0], parts[1:]))
     if origin is Literal:
         return join_with_or([format_value(value) for value in parts])
     if origin in (Union, UnionType):
@@ -92,11 +92,13 @@ def describe_type(annotation: Any, limits: str = "") -> str:
     return _NAMES.get(annotation, "a mapping") + ("" if annotation is NoneType else limits)
 
 
-def _describe_limits(inner: Any, constraints: Sequence[Any]) -> str:
-    return _describe_bounds(constraints) + _describe_lengths(constraints, "character" if inner is str else "value")
+def _describe_value_constraints(inner: Any, constraints: Sequence[Any]) -> str:
+    return _describe_numeric_bounds(constraints) + _describe_length_limits(
+        constraints, "character" if inner is str else "value"
+    )
 
 
-def _describe_bounds(constraints: Sequence[Any]) -> str:
+def _describe_numeric_bounds(constraints: Sequence[Any]) -> str:
     lower = [
         f"of at least {c.ge}" if isinstance(c, at.Ge) else f"above {c.gt}"
         for c in constraints
@@ -111,14 +113,17 @@ def _describe_bounds(constraints: Sequence[Any]) -> str:
 
 
 def get_length_limits(constraints: Sequence[Any]) -> tuple[int, int]:
-    """Return the minimum and maximum length that a type's constraints allow. A maximum of 0 means no limit."""
+    """Return the minimum and maximum length of a list or string, from the constraints in its type annotation.
+
+    A maximum of 0 means no limit.
+    """
     shortest = max((c.min_length for c in constraints if isinstance(c, at.MinLen | at.Len)), default=0)
     return shortest, min(
         (c.max_length for c in constraints if isinstance(c, at.MaxLen | at.Len) and c.max_length), default=0
     )
 
 
-def _describe_lengths(constraints: Sequence[Any], unit: str) -> str:
+def _describe_length_limits(constraints: Sequence[Any], unit: str) -> str:
     shortest, longest = get_length_limits(constraints)
     if longest:
         return f" of {shortest} to {longest} {unit}s"

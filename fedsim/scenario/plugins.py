@@ -48,7 +48,10 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
 
 
 def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
-    """Return "key: name" for each plugin that has no source file, so that the scenario hash cannot cover it."""
+    """Return "scenario key: plugin name" for each plugin that has no source file.
+
+    The scenario's hash cannot detect changes to the code of such plugins.
+    """
     return tuple(
         f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed
     )
@@ -73,7 +76,10 @@ def fingerprint_unhashed_objects(scenario: Scenario) -> ObjectFingerprints:
 
 
 def record_objects(run: str, scenario: Scenario) -> None:
-    """Record which in-memory plugin objects a run uses, so that fedsim can later decide whether to reuse the run."""
+    """Record which in-memory Python objects, such as a model class defined in a notebook, a run uses as plugins.
+
+    fedsim later reuses the run's results only if these objects are unchanged.
+    """
     _objects_by_run[run] = fingerprint_unhashed_objects(scenario)
 
 

@@ -74,25 +74,27 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScen
     """Parse a scenario file, merge it with the base file that it extends, and apply the overrides."""
     file = os.fspath(path)
     folder = os.path.dirname(os.path.abspath(file))
-    parsed = _read_file(file, "file")
-    raw = _require_mapping(parsed, file, folder)
-    return _parse_and_apply_overrides(_merge_with_base(raw), overrides)
+    parsed = _read_yaml_file(file, "file")
+    raw = _require_top_level_mapping(parsed, file, folder)
+    return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
 
 
 def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
     """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
     report = ValidationContext()
-    parsed = document.Document(_to_tree(mapping, (), report, Scenario), tuple(report.problems))
-    raw = _require_mapping(parsed, DICT_FILE_NAME, os.path.abspath(folder if folder is not None else os.getcwd()))
-    return _parse_and_apply_overrides(_merge_with_base(raw), overrides)
+    parsed = document.Document(_python_value_to_yaml_node(mapping, (), report, Scenario), tuple(report.problems))
+    raw = _require_top_level_mapping(
+        parsed, DICT_FILE_NAME, os.path.abspath(folder if folder is not None else os.getcwd())
+    )
+    return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
 
 
 def reread_tree(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
-    """Return the parsed input that a scenario was originally read from, with new overrides applied."""
+    """Return the parsed YAML from which a scenario was originally loaded, with new overrides applied."""
     return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
 
-def _read_file(file: str, source: SourceKind) -> document.Document:
+def _read_yaml_file(file: str, source: SourceKind) -> document.Document:
     try:
         with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
             return document.parse_document(stream.read(document.MAX_BYTES + 1), file, source)
@@ -115,7 +117,7 @@ def _describe_read_error(file: str, error: Exception) -> str:
     return f"cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _require_mapping(parsed: document.Document, file: str, folder: str) -> RawScenario:
+def _require_top_level_mapping(parsed: document.Document, file: str, folder: str) -> RawScenario:
     problems = list(parsed.problems)
     root = parsed.root
     if root is None or (isinstance(root, ScalarNode) and root.value is None):
@@ -129,7 +131,7 @@ def _require_mapping(parsed: document.Document, file: str, folder: str) -> RawSc
     return RawScenario(file, folder, root, tuple(problems), parsed.complete)
 
 
-def _merge_with_base(raw: RawScenario) -> RawScenario:
+def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
     """Merge the scenario with the base file that `extends:` names."""
     if raw.tree is None or "extends" not in raw.tree.entries:
         return raw
@@ -157,21 +159,21 @@ def _merge_with_base(raw: RawScenario) -> RawScenario:
         error = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
         return reject(f"{file}: {_describe_read_error(file, error)}")
     folder = os.path.dirname(os.path.abspath(file))
-    base = _require_mapping(_read_file(file, "base"), file, folder)
+    base = _require_top_level_mapping(_read_yaml_file(file, "base"), file, folder)
     if base.tree is None:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
         return reject(f"{file} extends another file; only one level is allowed")
     own_folder, base_folder = get_input_folder(raw.tree, raw.folder), get_input_folder(base.tree, folder)
-    base_tree = base.tree if own_folder == base_folder else _resolve_paths(base.tree, base_folder)
+    base_tree = base.tree if own_folder == base_folder else _resolve_relative_input_paths(base.tree, base_folder)
     report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
     merged = merge_trees(remove_sections(base_tree, "folder"), tree, Scenario, report)
     assert isinstance(merged, MappingNode)
     return RawScenario(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
 
 
-def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
-    """Return a copy of a parsed base file in which relative input paths are resolved against `folder`."""
+def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode:
+    """Resolve the relative input paths in a scenario's base file (`extends:`) against `folder`, and return a copy."""
     tree = expand_all_shorthands(tree, Scenario, folder)
 
     def resolve(node: Node, annotation: Any, overridden: Node | None = None, *, in_study: bool = False) -> Node:
@@ -180,9 +182,11 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
             base_entries = overridden.entries if isinstance(overridden, MappingNode) else {}
             merged, entries = MappingNode({**base_entries, **node.entries}, node.location), {}
             for name, entry in node.entries.items():
-                kind = _find_child_type(annotation, merged, name, folder)
+                kind = _find_option_type(annotation, merged, name, folder)
                 if in_study and kind is None:
-                    value = resolve(entry.node, _get_type_at(tree, folder, name), find_node(tree, name.split(".")))
+                    value = resolve(
+                        entry.node, _get_type_at_dotted_key(tree, folder, name), find_node(tree, name.split("."))
+                    )
                 else:
                     base_value = base_entries[name].node if name in base_entries else None
                     value = resolve(entry.node, kind or get_item_type(annotation, name), base_value, in_study=in_study)
@@ -214,7 +218,8 @@ def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
 
     sections = {
         name: MappingEntry(
-            entry.key_location, resolve(entry.node, _get_type_at(tree, folder, name), in_study=name in STUDY_SECTIONS)
+            entry.key_location,
+            resolve(entry.node, _get_type_at_dotted_key(tree, folder, name), in_study=name in STUDY_SECTIONS),
         )
         for name, entry in tree.entries.items()
     }
@@ -228,27 +233,30 @@ def get_input_folder(tree: MappingNode, folder: str) -> str:
     return os.path.normpath(resolve_path(value, folder)) if isinstance(value, str) else folder
 
 
-def _get_type_at(tree: Node, folder: str, dotted: str) -> Any:
+def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
     """Return the type annotation of the scenario value at a dotted key."""
     annotation: Any = Scenario
     for depth, name in enumerate(names := dotted.split(".")):
         parent = find_node(tree, names[:depth])
         inner = get_allowed_values(annotation).item_type if name.isdecimal() else None
-        annotation = inner or _find_child_type(annotation, parent or MappingNode({}, tree.location), name, folder)
+        annotation = inner or _find_option_type(annotation, parent or MappingNode({}, tree.location), name, folder)
     return annotation
 
 
-def _find_child_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
-    """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
-    candidates = _list_candidate_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
+def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
+    """Return the type annotation of one option in a scenario section, or None if it is unknown.
+
+    If the option has several possible types, the type for input file paths is preferred.
+    """
+    candidates = _list_possible_option_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
     return next(filter(get_input_marker, candidates), candidates[0] if candidates else None)
 
 
-def _list_candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
-    """Return the possible type annotations of the key `name` in a scenario section.
+def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
+    """Return the possible type annotations of the option `name` in a scenario section.
 
-    The type comes from the config class that the section selects. If that class lacks the key, the types come from all
-    config classes that the section allows.
+    The section's `kind` or `name` selects a config class, which gives the type. If that class lacks the option, the
+    types come from all config classes that the section allows.
     """
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_allowed_values(annotation).choose_class(tags, folder)
@@ -261,7 +269,9 @@ def _list_candidate_types(annotation: Any, keys: MappingNode, name: str, folder:
 
 
 def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
-    """Apply overrides. The value in a text override `a.b=c` is parsed as YAML; a Python value is used as given.
+    """Apply overrides, such as `--set client.lr=0.1`, to a parsed scenario.
+
+    The value in a text override is parsed as YAML, and a Python value is used as given.
 
     Errors name the override as the user wrote it.
     """
@@ -271,11 +281,14 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         location = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = ValidationContext()
-            node = _set_location(
-                _to_tree(option[1], tuple(option[0].split(".")), report, *_get_expected_type(raw, option[0])), location
+            node = _copy_with_source_location(
+                _python_value_to_yaml_node(
+                    option[1], tuple(option[0].split(".")), report, *_get_key_type_and_extension_point(raw, option[0])
+                ),
+                location,
             )
             problems.extend(replace(p, file=location.file, line=number, column=0) for p in report.problems)
-            values.append((option[0], _keep_section_keys(raw, option[0], node)))
+            values.append((option[0], _keep_options_of_replaced_section(raw, option[0], node)))
             continue
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
@@ -287,7 +300,7 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         if parsed.problems:
             problems.extend(build_problem(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
-        values.append((dotted.strip(), _set_location(parsed.root or ScalarNode(None, location), location)))
+        values.append((dotted.strip(), _copy_with_source_location(parsed.root or ScalarNode(None, location), location)))
     raw = replace(raw, problems=tuple(problems))
     return apply_overrides(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
 
@@ -301,10 +314,11 @@ def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
     return replace(raw, tree=tree)
 
 
-def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
-    """Keep the options that still apply when an override replaces a scenario section with a Python object.
+def _keep_options_of_replaced_section(raw: RawScenario, key: str, node: Node) -> Node:
+    """Keep the still relevant options of a scenario section when an override replaces it with a Python object.
 
-    The extension point of the section decides which options these are, such as the data partition.
+    For example, the data partition is kept when the user passes a dataset object for `data`. Each kind of plugin
+    defines which options are kept.
     """
     known = get_config_keys(Scenario).get(key)
     allowed = get_allowed_values(known.annotation if known else None)
@@ -318,11 +332,11 @@ def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
     return MappingNode({str(allowed.tag_key): MappingEntry(node.location, node), **entries}, node.location)
 
 
-def _get_expected_type(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
-    """Return the type annotation at a dotted key, and the plugin extension point if that key names a plugin."""
+def _get_key_type_and_extension_point(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
+    """Return the type annotation of a dotted scenario key, and the kind of plugin that the key names, if any."""
     tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
-    parent_values = get_allowed_values(_get_type_at(tree, raw.folder, parent) if parent else Scenario)
-    return _get_type_at(
+    parent_values = get_allowed_values(_get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario)
+    return _get_type_at_dotted_key(
         tree, raw.folder, dotted
     ), parent_values.extension_point if parent_values.tag_key == last else None
 
@@ -345,13 +359,14 @@ MAX_OVERRIDE_LENGTH = 80
 """The maximum number of characters of a `--set` override that an error message quotes."""
 
 
-def _set_location(node: Node, location: SourceLocation) -> Node:
+def _copy_with_source_location(node: Node, location: SourceLocation) -> Node:
     if isinstance(node, MappingNode):
         return MappingNode(
-            {k: MappingEntry(location, _set_location(e.node, location)) for k, e in node.entries.items()}, location
+            {k: MappingEntry(location, _copy_with_source_location(e.node, location)) for k, e in node.entries.items()},
+            location,
         )
     if isinstance(node, ListNode):
-        return ListNode(tuple(_set_location(item, location) for item in node.items), location)
+        return ListNode(tuple(_copy_with_source_location(item, location) for item in node.items), location)
     return ScalarNode(node.value, location)
 
 
@@ -366,7 +381,7 @@ def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> Raw
     merged: Node = raw.tree
     for part in group_by_depth(values):
         for dotted, node in part:
-            for key in [*find_tagged_keys(dotted, node, partial(_get_type_at, merged, report.folder))]:
+            for key in [*find_tagged_keys(dotted, node, partial(_get_type_at_dotted_key, merged, report.folder))]:
                 merged = set_null(merged, key.split("."))
         merged = merge_trees(merged, build_tree(part, report), Scenario, report)
     assert isinstance(merged, MappingNode)
@@ -415,20 +430,23 @@ def convert_to_yaml_value(value: Any, key: str) -> Any:
     {'hidden': [32, 16]}
     """
     report = ValidationContext()
-    node = _to_tree(value, (key,), report)
+    node = _python_value_to_yaml_node(value, (key,), report)
     if report.problems:
         raise ScenarioError(report.problems)
     return to_plain_value(node)
 
 
-def _to_tree(
+def _python_value_to_yaml_node(
     value: Any,
     path: tuple[str, ...],
     report: ValidationContext,
     annotation: Any = None,
     extension_point: ExtensionPoint | None = None,
 ) -> Node:
-    """Convert a Python value to a tree like that of parsed YAML. `extension_point` recognizes plugin objects."""
+    """Convert a scenario value given in Python to the node tree that the YAML parser would produce.
+
+    `extension_point` decides which Python objects count as plugins.
+    """
     location = SourceLocation(DICT_FILE_NAME)
     if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)
@@ -450,24 +468,24 @@ def _to_tree(
     if len(path) > document.MAX_DEPTH:
         report.add_problem(location, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
     elif is_dataclass(value) and (type(value) in list_config_classes(Scenario) or isinstance(value, PluginConfig)):
-        return _to_tree(get_config_options(value), path, report, annotation)
+        return _python_value_to_yaml_node(get_config_options(value), path, report, annotation)
     elif isinstance(value, Mapping):
         entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
-                candidates = type(inner) not in SCALAR_TYPES and _list_candidate_types(
+                candidates = type(inner) not in SCALAR_TYPES and _list_possible_option_types(
                     annotation, MappingNode(entries, location), key, report.folder
                 )
                 tag_extension_point = allowed.extension_point if key == allowed.tag_key else None
                 kind = candidates[0] if candidates else None
                 entries[str(key)] = MappingEntry(
-                    location, _to_tree(inner, (*path, key), report, kind, tag_extension_point)
+                    location, _python_value_to_yaml_node(inner, (*path, key), report, kind, tag_extension_point)
                 )
             else:
                 report.add_problem(location, path, f"a key must be text, got {format_value(key)}")
         return MappingNode(entries, location)
     elif isinstance(value, Sequence) and not isinstance(value, bytes | bytearray):
-        items = (_to_tree(v, (*path, str(k)), report, allowed.item_type) for k, v in enumerate(value))
+        items = (_python_value_to_yaml_node(v, (*path, str(k)), report, allowed.item_type) for k, v in enumerate(value))
         return ListNode(tuple(items), location)
     else:
         return ScalarNode(PythonObject(value), location)

@@ -71,7 +71,10 @@ class Variant:
 
 @dataclass(frozen=True, kw_only=True)
 class ScenarioOrigin:
-    """The parsed input that a scenario was read from, with line numbers and without default values."""
+    """The parsed YAML from which a scenario was loaded, with line numbers and without default values.
+
+    It is kept to locate later errors in the user's file, and to apply further overrides.
+    """
 
     file: str
     folder: str
@@ -195,7 +198,7 @@ class Scenario:
 
     @property
     def expected_targets(self) -> str | None:
-        """The kind of targets that `task.loss` expects, or None if the scenario names no loss."""
+        """The kind of training targets that the loss function (`task.loss`) expects, or None if no loss is set."""
         return None if self.task is None or self.task.loss is None else self.task.loss.model_output_kind
 
     def load_data(self) -> ClientData:

@@ -55,10 +55,10 @@ def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
     ['name', 'rounds', 'data', 'model']
     """
     definitions: dict[str, Schema] = {}
-    schema = _build_object_schema(Scenario, definitions, None, plugin_classes)
+    schema = _build_config_class_schema(Scenario, definitions, None, plugin_classes)
     compare_list = next(choice for choice in schema["properties"]["compare"]["anyOf"] if "items" in choice)
-    compare_list["items"] = {"anyOf": [compare_list["items"], _build_variant_schema(schema["properties"])]}
-    schema["properties"]["sweep"]["anyOf"].insert(1, _build_search_schema())
+    compare_list["items"] = {"anyOf": [compare_list["items"], _build_compare_entry_schema(schema["properties"])]}
+    schema["properties"]["sweep"]["anyOf"].insert(1, _build_hyperparameter_search_schema())
     text = "A base scenario file. Keys that this file does not set are taken from the base."
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in schema["properties"].items()}
     return {
@@ -76,12 +76,17 @@ def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
     }
 
 
-def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
-    """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
+def _build_compare_entry_schema(sections: Mapping[str, Schema]) -> Schema:
+    """Return the JSON Schema of a `compare:` entry that overrides scenario keys, such as the learning rate.
+
+    The sections of such an entry contain only the keys that it overrides.
+    """
     overridable = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in overridable.items()}
     strategies = (get_allowed_values(get_config_keys(Scenario)["strategy"].annotation).config_classes or {}).values()
-    options = sorted({name for cls in strategies for name in (*get_config_keys(cls), *_list_aliases(cls))})
+    options = sorted(
+        {name for cls in strategies for name in (*get_config_keys(cls), *_list_alternative_key_spellings(cls))}
+    )
     dotted = rf"^({'|'.join(overridable)})\."
     return {
         "title": "variant",
@@ -94,17 +99,20 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     }
 
 
-def _build_search_schema() -> Schema:
+def _build_hyperparameter_search_schema() -> Schema:
     """Return the JSON Schema of a hyperparameter search: its options, and a range or list per dotted key."""
-    schema = _build_object_schema(SearchOptions, {}) | {"title": "search"}
+    schema = _build_config_class_schema(SearchOptions, {}) | {"title": "search"}
     listed = {"type": "array", "minItems": 1}
     return schema | {
-        "additionalProperties": {"anyOf": [_build_object_schema(SearchRange, {}) | {"title": "range"}, listed]}
+        "additionalProperties": {"anyOf": [_build_config_class_schema(SearchRange, {}) | {"title": "range"}, listed]}
     }
 
 
 def _build_partial_section_schema(key: str, schema: Schema) -> Schema:
-    """Return the schema of a section that overrides another one and may therefore omit any key."""
+    """Return the JSON Schema of a scenario section in which every key is optional.
+
+    It describes sections that only override some keys of the main scenario.
+    """
     allowed = get_allowed_values(get_config_keys(Scenario)[key].annotation)
     if not allowed.allows_config:
         return schema
@@ -135,7 +143,7 @@ def dump_json_schema(plugin_classes: PluginClasses = ()) -> str:
     return json.dumps(json_schema(plugin_classes), indent=1, ensure_ascii=False) + "\n"
 
 
-def _build_object_schema(
+def _build_config_class_schema(
     cls: type, definitions: dict[str, Schema], tag: str | None = None, plugin_classes: PluginClasses = ()
 ) -> Schema:
     texts = read_field_docstrings(cls)
@@ -146,10 +154,12 @@ def _build_object_schema(
             if name == tag
             else _build_key_schema(get_allowed_values(key.annotation), definitions, plugin_classes)
         )
-        properties[name] = _annotate_schema(schema, texts.get(name), key, required=key.required or name == tag)
+        properties[name] = _add_description_and_default(
+            schema, texts.get(name), key, required=key.required or name == tag
+        )
     required = [name for name, key in get_config_keys(cls).items() if key.required or name == tag]
     # As patterns, alternative spellings are accepted without being offered twice in completion.
-    aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_aliases(cls)}
+    aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_alternative_key_spellings(cls)}
     return {
         "type": "object",
         "description": get_summary_line(cls),
@@ -160,13 +170,16 @@ def _build_object_schema(
     }
 
 
-def _list_aliases(cls: type) -> list[str]:
-    """Return the alternative spellings that a config class accepts."""
+def _list_alternative_key_spellings(cls: type) -> list[str]:
+    """Return the alternative key spellings that a config class accepts, such as `normalize` for `normalise`."""
     return [alias for alias in ALIASES if resolve_field_name(alias, get_config_keys(cls)) != alias]
 
 
-def _annotate_schema(schema: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
-    """Add a key's description and default to its JSON Schema. A $ref is wrapped in allOf, as draft 7 requires."""
+def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
+    """Add the description and default value of a scenario key to the key's JSON Schema.
+
+    A `$ref` is wrapped in `allOf`, because JSON Schema draft 7 ignores keywords next to a `$ref`.
+    """
     extra: Schema = {"description": text} if text else {}
     if not required:
         default = serialize_config_value(key.factory() if key.factory else key.default)
@@ -182,7 +195,7 @@ def _build_key_schema(
     choices: list[Schema] = []
     if allowed.config_classes is not None:
         known = [*allowed.config_classes.values(), *_select_plugin_configs(allowed, plugin_classes)]
-        members = [_build_reference(cls, definitions, allowed.tag_key, plugin_classes) for cls in known]
+        members = [_build_json_schema_ref(cls, definitions, allowed.tag_key, plugin_classes) for cls in known]
         if allowed.extension_point is not None and allowed.tag_key is not None:
             members.append(_build_plugin_schema(allowed.tag_key, allowed.extension_point, plugin_classes))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
@@ -191,7 +204,7 @@ def _build_key_schema(
                 {"title": SHORTHAND_SCHEMA_TITLE, "type": "string", "examples": list(allowed.config_classes)}
             )
         if allowed.default_tag is not None:
-            choices.append(_build_default_choice_schema(allowed, definitions, plugin_classes))
+            choices.append(_build_default_config_class_schema(allowed, definitions, plugin_classes))
     if allowed.item_type is not None:
         items: Schema = {
             "type": "array",
@@ -200,23 +213,26 @@ def _build_key_schema(
         shortest = get_length_limits(allowed.length_constraints)[0]
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf_type is not None:
-        leaf = json.loads(_dump_leaf_schema(build_validator(allowed.leaf_type)))
+        leaf = json.loads(_dump_plain_value_schema(build_validator(allowed.leaf_type)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
 
 @lru_cache(maxsize=1024)
-def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
-    """Return the JSON Schema of a plain value type. It is cached as text, so that each caller gets its own copy."""
+def _dump_plain_value_schema(validator: TypeAdapter[Any]) -> str:
+    """Return the JSON Schema of a plain scenario value, such as a number or a list of strings, as JSON text.
+
+    The result is cached as text, so that each caller parses its own copy.
+    """
     return json.dumps(validator.json_schema())
 
 
-def _build_default_choice_schema(
+def _build_default_config_class_schema(
     allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses
 ) -> Schema:
     """Return the JSON Schema for a section that omits its `kind` or `name`, and so uses the default config class."""
     assert allowed.config_classes is not None, "only a key with several config classes has a default class"
-    schema = _build_object_schema(
+    schema = _build_config_class_schema(
         allowed.config_classes[str(allowed.default_tag)], definitions, allowed.tag_key, plugin_classes
     ) | {"title": SHORTHAND_SCHEMA_TITLE}
     schema["properties"].pop(allowed.tag_key)
@@ -234,7 +250,10 @@ def _select_plugin_configs(allowed: AllowedValues, plugin_classes: PluginClasses
 
 
 def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_classes: PluginClasses) -> Schema:
-    """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
+    """Return the JSON Schema of a scenario section that names a plugin, such as `./file.py:Name`.
+
+    The schema checks only the form of that reference, because the plugin's options are unknown.
+    """
     reference: Schema = {"type": "string", "pattern": ":"}
     listed = [
         get_config_keys(cls)[key].default
@@ -253,7 +272,7 @@ def _build_plugin_schema(key: str, extension_point: ExtensionPoint, plugin_class
     }
 
 
-def _build_reference(
+def _build_json_schema_ref(
     cls: type, definitions: dict[str, Schema], tag: str | None, plugin_classes: PluginClasses = ()
 ) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
@@ -264,6 +283,6 @@ def _build_reference(
         definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {
             "title": get_config_keys(cls)[tag].default if tag else cls.__name__,
-            **_build_object_schema(cls, definitions, tag, plugin_classes),
+            **_build_config_class_schema(cls, definitions, tag, plugin_classes),
         }
     return {"$ref": f"#/definitions/{name}"}

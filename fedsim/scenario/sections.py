@@ -111,7 +111,7 @@ class MultiprocessEngine:
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if there are more worker processes than groups of clients."""
+        """Yield (key, error message) if there are more worker processes (`hosts`) than client groups (`nodes`)."""
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
             yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
 
@@ -154,7 +154,10 @@ class RayEngine:
 
     @property
     def needs_specific_resources(self) -> bool:
-        """Whether the run needs a specific number of workers, GPUs or custom resources, and not just any free core."""
+        """Whether the Ray engine asks for a specific number of workers, GPUs or custom Ray resources.
+
+        Otherwise, any free CPU core is sufficient.
+        """
         return (
             isinstance(self.hosts, int) or get_requested_device(self) != "cpu" or bool(self.resources or self.classes)
         )
@@ -235,7 +238,7 @@ class AutoEngine:
 
     @property
     def equivalent_ray_engine(self) -> RayEngine | None:
-        """The equivalent Ray engine if `address` or `gpus_per_host` is given, else None."""
+        """The Ray engine config that `engine: auto` selects if `address` or `gpus_per_host` is set, or else None."""
         if self.address is None and not self.gpus_per_host:
             return None
         return RayEngine(

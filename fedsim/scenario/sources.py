@@ -53,7 +53,7 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
     """
     values = {}
-    for path, value in _iterate_leaves(to_mapping(scenario)):
+    for path, value in _iterate_innermost_values(to_mapping(scenario)):
         node = find_node(scenario.origin.tree, path) if scenario.origin is not None else None
         values[".".join(path)] = (
             ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
@@ -61,14 +61,14 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     return values
 
 
-def _iterate_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _iterate_innermost_values(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield (key path, value) for each innermost value. A list counts as one value unless it contains mappings."""
     if isinstance(value, Mapping) and (value or not path):
         for key, inner in value.items():
-            yield from _iterate_leaves(inner, (*path, key))
+            yield from _iterate_innermost_values(inner, (*path, key))
     elif isinstance(value, list) and any(isinstance(item, Mapping) for item in value):
         for number, item in enumerate(value):
-            yield from _iterate_leaves(item, (*path, str(number)))
+            yield from _iterate_innermost_values(item, (*path, str(number)))
     else:
         yield path, value
 

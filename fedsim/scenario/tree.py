@@ -100,7 +100,7 @@ def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
 
 
 def is_unreadable(node: Node) -> bool:
-    """Return whether a node is a placeholder for a YAML value that could not be parsed."""
+    """Return whether a node of a parsed scenario is the placeholder for a YAML value that could not be parsed."""
     return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableValue)
 
 
@@ -111,9 +111,9 @@ def find_node(node: Node, path: Sequence[str]) -> Node | None:
 
 
 def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
-    """Expand a shorthand into a mapping: `fedavg` becomes `{name: fedavg}`, and an object becomes its options.
+    """Expand a scenario shorthand into a YAML mapping, for example `fedavg` into `{name: fedavg}`.
 
-    Other nodes are returned unchanged.
+    A Python object becomes the mapping of its options. Other values are returned unchanged.
     """
     if not isinstance(node, ScalarNode) or is_unreadable(node):
         return node
@@ -132,14 +132,14 @@ def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
 def normalize_key_spelling(
     node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
-    """Replace alternative key spellings in one mapping with the standard ones, e.g. `normalize` with `normalise`.
+    """Replace alternative key spellings in a scenario section, such as `normalize`, with the standard ones.
 
-    `tags` supplies the tag that selects the class if the mapping lacks it. A key that is given in both spellings is
+    `tags` supplies the section's `kind` or `name` if the section omits it. A key that is given in both spellings is
     left unchanged, so that validation reports it.
     """
     if not ALIASES.keys() & node.entries.keys():
         return node
-    cls = allowed.choose_class({**_collect_scalars(node), **(tags or {})}, folder)
+    cls = allowed.choose_class({**_get_scalar_values_by_key(node), **(tags or {})}, folder)
     known = get_config_keys(cls) if cls is not None else {}
     names = {key: resolve_field_name(key, known) for key in node.entries}
     return MappingNode(
@@ -149,14 +149,17 @@ def normalize_key_spelling(
 
 def normalize_tree_spelling(node: Node, annotation: Any, folder: str) -> Node:
     """Replace alternative key spellings, such as `normalize`, with the field names throughout a parsed scenario."""
-    if not _has_alias(node):
+    if not _has_alternative_key_spelling(node):
         return node
     allowed = get_allowed_values(annotation)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return ListNode(
             tuple(normalize_tree_spelling(item, allowed.item_type, folder) for item in node.items), node.location
         )
-    if not isinstance(node, MappingNode) or (cls := allowed.choose_class(_collect_scalars(node), folder)) is None:
+    if (
+        not isinstance(node, MappingNode)
+        or (cls := allowed.choose_class(_get_scalar_values_by_key(node), folder)) is None
+    ):
         return node
     known = get_config_keys(cls)
     entries = {
@@ -168,34 +171,34 @@ def normalize_tree_spelling(node: Node, annotation: Any, folder: str) -> Node:
     return MappingNode(entries, node.location)
 
 
-def _has_alias(node: Node) -> bool:
+def _has_alternative_key_spelling(node: Node) -> bool:
     if isinstance(node, MappingNode):
-        return any(name in ALIASES or _has_alias(entry.node) for name, entry in node.entries.items())
-    return isinstance(node, ListNode) and any(map(_has_alias, node.items))
+        return any(name in ALIASES or _has_alternative_key_spelling(entry.node) for name, entry in node.entries.items())
+    return isinstance(node, ListNode) and any(map(_has_alternative_key_spelling, node.items))
 
 
-def _collect_scalars(node: MappingNode) -> dict[str, Any]:
+def _get_scalar_values_by_key(node: MappingNode) -> dict[str, Any]:
     return {key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}
 
 
 def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
     """Expand all shorthands such as `strategy: fedavg` in a parsed scenario into mappings."""
-    expanded = _expand_recursively(tree, annotation, folder)
+    expanded = _expand_shorthands_recursively(tree, annotation, folder)
     assert isinstance(expanded, MappingNode), "a mapping stays a mapping"
     return expanded
 
 
-def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
+def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> Node:
     allowed = get_allowed_values(annotation)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return ListNode(
-            tuple(_expand_recursively(item, allowed.item_type, folder) for item in node.items), node.location
+            tuple(_expand_shorthands_recursively(item, allowed.item_type, folder) for item in node.items), node.location
         )
     if isinstance(node, ScalarNode) and isinstance(node.value, str):
         node = expand_shorthand(node, allowed)
     if not isinstance(node, MappingNode) or allowed.config_classes is None:
         return node
-    cls = allowed.choose_class(_collect_scalars(node), folder)
+    cls = allowed.choose_class(_get_scalar_values_by_key(node), folder)
     known = get_config_keys(cls) if cls is not None else {}
     entries = dict(node.entries)
     for name, entry in node.entries.items():
@@ -203,7 +206,7 @@ def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
         # Other keys hold leaves, which need no expansion.
         if child_values is not None and (child_values.config_classes is not None or child_values.item_type is not None):
             entries[name] = MappingEntry(
-                entry.key_location, _expand_recursively(entry.node, known[name].annotation, folder)
+                entry.key_location, _expand_shorthands_recursively(entry.node, known[name].annotation, folder)
             )
     return MappingNode(entries, node.location)
 
@@ -233,7 +236,7 @@ def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> M
 
 
 def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the names of the fields of a user's config class that hold other plugins."""
+    """Yield the names of those options of a user's plugin whose values are plugins themselves."""
     try:
         allowed_by_field = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.

@@ -61,7 +61,9 @@ class AllowedValues:
         object.__setattr__(self, "allows_config", self.config_classes is not None or self.item_type is not None)
 
     def choose_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
-        """Return the config class that a mapping selects by its `kind` or `name`, or None if there is none.
+        """Return the config class that a scenario section selects by its `kind` or `name`, or None if there is none.
+
+        For example, `{kind: ray}` selects `RayEngine`. Plugin paths are resolved against `folder`.
 
         Plugin paths are resolved against `folder`.
         """
@@ -87,7 +89,7 @@ class AllowedValues:
         return self.extension_point is not None and self.extension_point.is_plugin_name(name)
 
     def expand_bare_name(self, name: Any) -> Mapping[str, Any] | None:
-        """Expand a shorthand such as `fedavg` into its mapping, or return None if the value is not a shorthand.
+        """Expand a scenario shorthand such as `fedavg` to `{name: fedavg}`. Return None if the value is no shorthand.
 
         If the key also accepts plain values, only the name of a config class or a plugin is a shorthand.
         """
@@ -106,7 +108,7 @@ class DefaultTag:
 
 @dataclass(frozen=True)
 class ConfigKey:
-    """The type and default of one config key. It is `required` if it has no default."""
+    """The type and default value of one scenario option. The option is `required` if it has no default."""
 
     annotation: Any
     default: Any = MISSING
@@ -119,20 +121,23 @@ class ConfigKey:
 
 @cache_per_class
 def get_config_keys(cls: type) -> dict[str, ConfigKey]:
-    """Return the type and default of each key of a config class, in the order of their definition."""
+    """Return the type and default value of each option of a config class, in the order of their definition."""
     hints = get_type_hints(cls, include_extras=True)
     keys = {}
     for f in fields(cls):
         if f.init and not f.metadata.get("internal"):
             factory = None if f.default_factory is MISSING else f.default_factory
             keys[f.name] = ConfigKey(
-                _mark_default_member(hints[f.name], factory() if factory else f.default), f.default, factory
+                _mark_default_config_class(hints[f.name], factory() if factory else f.default), f.default, factory
             )
     return keys
 
 
-def _mark_default_member(annotation: Any, default: Any) -> Any:
-    """Record in a key's type annotation which config class is its default, if the key allows several."""
+def _mark_default_config_class(annotation: Any, default: Any) -> Any:
+    """Annotate a scenario key's type with the config class to use if the user omits `kind` or `name`.
+
+    This matters only for keys that allow several config classes, such as `engine`.
+    """
     tag = getattr(default, get_allowed_values(annotation).tag_key or "", None) if is_dataclass(default) else None
     return Annotated[annotation, DefaultTag(tag)] if isinstance(tag, str) else annotation
 
@@ -153,11 +158,11 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
         default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
         if tagged is not None:
             one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
-            expander = one_of.expand_shorthand or partial(_expand_name_to_mapping, tagged.key)
+            expander = one_of.expand_shorthand or partial(_expand_shorthand_to_mapping, tagged.key)
             return AllowedValues(
                 tagged.key,
                 tagged.get_members(inner),
-                extension_point=_get_extension_point(one_of),
+                extension_point=_get_plugin_extension_point(one_of),
                 name_expander=expander,
                 default_tag=default_tag,
             )
@@ -179,7 +184,7 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     return AllowedValues(leaf_type=annotation)
 
 
-def _expand_name_to_mapping(key: str, name: str) -> Mapping[str, Any]:
+def _expand_shorthand_to_mapping(key: str, name: str) -> Mapping[str, Any]:
     return {key: name}
 
 
@@ -199,7 +204,7 @@ def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
 
 
 def get_value_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
-    """Return the type annotation of one key in a config mapping, or None if it is unknown."""
+    """Return the type annotation of one option in a scenario section, or None if the option is unknown."""
     cls = get_allowed_values(annotation).choose_class(mapping, folder)
     key = get_config_keys(cls).get(name) if cls is not None else None
     return key.annotation if key else None
@@ -225,7 +230,7 @@ def map_keys_to_paths(root: type) -> dict[str, str]:
 
 @lru_cache(maxsize=8)
 def list_config_classes(root: type) -> frozenset[type]:
-    """Return a config class and those of all its sections, at any depth.
+    """Return a config class and the config classes of all scenario sections nested in it, at any depth.
 
     >>> from fedsim.scenario import Scenario
     >>> from fedsim.strategies.fedavg import FedAvg
@@ -239,16 +244,18 @@ def list_config_classes(root: type) -> frozenset[type]:
         if cls not in classes:
             classes.add(cls)
             pending += [
-                member for key in get_config_keys(cls).values() for member in _list_member_classes(key.annotation)
+                member
+                for key in get_config_keys(cls).values()
+                for member in _list_allowed_config_classes(key.annotation)
             ]
     return frozenset(classes)
 
 
-def _list_member_classes(annotation: Any) -> list[type]:
+def _list_allowed_config_classes(annotation: Any) -> list[type]:
     allowed = get_allowed_values(annotation)
     return [
         *(allowed.config_classes or {}).values(),
-        *(_list_member_classes(allowed.item_type) if allowed.item_type is not None else []),
+        *(_list_allowed_config_classes(allowed.item_type) if allowed.item_type is not None else []),
     ]
 
 
@@ -301,8 +308,11 @@ def _get_string_literal(statement: ast.stmt) -> str:
     return value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
 
 
-def _get_extension_point(one_of: OneOf) -> ExtensionPoint | None:
-    """Return the plugin extension point of a scenario key, importing it first if it is given by name."""
+def _get_plugin_extension_point(one_of: OneOf) -> ExtensionPoint | None:
+    """Return the object that defines which plugins a scenario key accepts (its extension point).
+
+    If the extension point is given by name, it is imported first.
+    """
     extension_point = (
         resolve_name(one_of.extension_point) if isinstance(one_of.extension_point, str) else one_of.extension_point
     )

@@ -67,16 +67,20 @@ class ValidationContext:
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
     def to_original_key_path(self, path: KeyPath) -> KeyPath:
-        """Return a key path in which the index under `compare:` is the one in the user's file.
+        """Convert the key path of a validation error so that its `compare:` index matches the user's file.
 
-        The indices can differ, because variants are removed from that list before it is validated.
+        The indices can differ, because entries that override scenario keys are removed from `compare:` before
+        validation.
         """
         if path[:1] != ("compare",) or len(path) == 1 or not self.compare_indices:
             return path
         return ("compare", str(self.compare_indices[int(path[1])]), *path[2:])
 
     def add_problem(self, location: SourceLocation, path: KeyPath, message: str) -> None:
-        """Record a validation error. At most `MAX_PROBLEMS` errors are kept, and the last one says so."""
+        """Record an error found while validating a scenario.
+
+        At most `MAX_PROBLEMS` errors are kept, and the last one says that this limit was reached.
+        """
         path = self.to_original_key_path(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
@@ -104,26 +108,28 @@ def validate_node(
     if isinstance(node, MappingNode) and allowed.config_classes is not None:
         cls = _choose_config_class(node, allowed, path, key_location, report)
         # Assume the likely choice, to report the other problems in the same pass.
-        if cls is None and (corrected := _correct_misspelled_tag(node, allowed)) is not None:
+        if cls is None and (corrected := _correct_misspelled_kind_or_name(node, allowed)) is not None:
             return validate_node(corrected, annotation, path, key_location, report)
         return (
             INVALID if cls is None else validate_config(node, cls, path, key_location, report, allowed.config_classes)
         )
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return _validate_list(node, allowed, path, report)
-    if allowed.leaf_type is not None and not (allowed.allows_config and _expects_mapping(node, allowed)):
+    if allowed.leaf_type is not None and not (allowed.allows_config and _is_yaml_mapping_required(node, allowed)):
         value, errors = validate_leaf(to_plain_value(node), allowed.leaf_type)
         for subpath, message in errors:
             inner = find_nearest_node(node, subpath)
             if not is_unreadable(inner):
                 report.add_problem(
-                    inner.location, (*path, *subpath), message if subpath else _add_mapping_to_message(message, allowed)
+                    inner.location,
+                    (*path, *subpath),
+                    message if subpath else _mention_mapping_form_in_error(message, allowed),
                 )
         return INVALID if errors else value
     report.add_problem(
         node.location,
         path,
-        f"must be {_describe_mapping(allowed, to_plain_value(node))}, got {format_value(to_plain_value(node))}",
+        f"must be {_describe_mapping_form(allowed, to_plain_value(node))}, got {format_value(to_plain_value(node))}",
     )
     return INVALID
 
@@ -232,7 +238,8 @@ def describe_expected_value(annotation: Any) -> str:
     """Describe the values that a type annotation allows, for the error message about a missing key."""
     allowed = get_allowed_values(annotation)
     descriptions = [describe_type(allowed.leaf_type)] if allowed.leaf_type is not None else []
-    return f"give {join_with_or([*descriptions, *([_describe_mapping(allowed)] if allowed.allows_config else [])])}"
+    mapping_forms = [_describe_mapping_form(allowed)] if allowed.allows_config else []
+    return f"give {join_with_or([*descriptions, *mapping_forms])}"
 
 
 def _choose_config_class(
@@ -262,29 +269,33 @@ def _choose_config_class(
             *allowed.config_classes,
             *(allowed.extension_point.list_installed_names() if allowed.extension_point is not None else ()),
         ]
-        hint = (_suggest_alternative(given, allowed) or did_you_mean(given, names)) if isinstance(given, str) else ""
+        hint = (
+            (_suggest_equivalent_builtin(given, allowed) or did_you_mean(given, names))
+            if isinstance(given, str)
+            else ""
+        )
         message = f"must be one of {', '.join(names)}; got {format_value(to_plain_value(tag))}{hint}"
         report.add_problem(tag.location, (*path, allowed.tag_key), message)
         return None
     return allowed.config_classes[given]
 
 
-def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
-    """Return a hint for an unknown name in a scenario if fedsim has that method under another name, or else ""."""
+def _suggest_equivalent_builtin(name: str, allowed: AllowedValues) -> str:
+    """Return a hint if a scenario names an unknown method that fedsim offers under another name, or else ""."""
     hints = (
         cls.suggest_usage(name) for cls in (allowed.config_classes or {}).values() if hasattr(cls, "suggest_usage")
     )
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _correct_misspelled_tag(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
-    """Return a copy of a mapping with its misspelled `kind` or `name` corrected, or None if no name is similar."""
+def _correct_misspelled_kind_or_name(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
+    """Return a copy of a scenario section with a misspelled `kind` or `name` corrected, or None if none is similar."""
     tag = node.entries.get(str(allowed.tag_key))
     given = to_plain_value(tag.node) if tag is not None else None
     if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
         return None
     closest = find_closest_name(given, allowed.config_classes or ())
-    if closest is None or _suggest_alternative(given, allowed):
+    if closest is None or _suggest_equivalent_builtin(given, allowed):
         return None
     return MappingNode(
         {**node.entries, str(allowed.tag_key): MappingEntry(tag.key_location, ScalarNode(closest, tag.node.location))},
@@ -300,7 +311,10 @@ def _resolve_plugin_config(
     path: KeyPath,
     report: ValidationContext,
 ) -> type | None:
-    """Load a plugin and return its config class, or report an error. `keys` holds the plugin's options."""
+    """Load the plugin that a scenario names and return its config class, or report a validation error.
+
+    `keys` holds the options that the scenario gives to the plugin.
+    """
     lazy = getattr(keys.get("lazy"), "value", None) is True
     try:
         return extension_point.resolve_config_class(reference, report.folder, list(keys), "sample" if lazy else "all")
@@ -332,20 +346,26 @@ def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report
     return allowed.sequence_type(values)
 
 
-def _expects_mapping(node: Node, allowed: AllowedValues) -> bool:
-    """Return whether a key allows only a mapping or null, and the given value is not null."""
+def _is_yaml_mapping_required(node: Node, allowed: AllowedValues) -> bool:
+    """Return whether a scenario value must be a YAML mapping.
+
+    This is the case for an optional section, such as `checkpoint:`, unless the user has set it to null.
+    """
     return allowed.leaf_type is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
 
 
-def _add_mapping_to_message(message: str, allowed: AllowedValues) -> str:
-    """Extend an error message that lists the allowed plain values, if the key also accepts a mapping."""
+def _mention_mapping_form_in_error(message: str, allowed: AllowedValues) -> str:
+    """Add to a validation error message that the scenario key also accepts a YAML mapping, if it does.
+
+    Without this, the message would list only the allowed plain values, such as numbers.
+    """
     if not allowed.allows_config or ", got " not in message:
         return message
     start, end = message.split(", got ", 1)
-    return f"{start} or {_describe_mapping(allowed)}, got {end}"
+    return f"{start} or {_describe_mapping_form(allowed)}, got {end}"
 
 
-def _describe_mapping(allowed: AllowedValues, got: Any = None) -> str:
+def _describe_mapping_form(allowed: AllowedValues, got: Any = None) -> str:
     if allowed.config_classes is None:
         return "a list of mappings"
     if allowed.tag_key is None:
@@ -371,7 +391,9 @@ def build_validator(annotation: Any) -> TypeAdapter[Any]:
 
 
 def validate_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
-    """Validate a plain value against a type. Return the converted value and a list of (key path, error message).
+    """Validate a plain scenario value, such as a number or a list, against a type annotation.
+
+    Return the converted value and a list of (key path, error message).
 
     >>> validate_leaf(3, float)
     (3.0, [])
@@ -382,7 +404,7 @@ def validate_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[st
     try:
         text = json.dumps(value)
     except TypeError:
-        return None, list(_find_unwritable_objects(value))
+        return None, list(_find_unserializable_objects(value))
     try:
         return build_validator(annotation).validate_json(text), []
     except ValidationError as error:
@@ -391,24 +413,24 @@ def validate_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[st
         for arm in get_union_members(annotation):
             arm_errors = _collect_validation_errors(text, arm)
             # Report the errors of the union member that validated deepest into the value.
-            if arm_errors and _get_error_depth(value, arm_errors) > _get_error_depth(
+            if arm_errors and _get_error_nesting_depth(value, arm_errors) > _get_error_nesting_depth(
                 value, errors if chosen is not annotation else []
             ):
                 errors, chosen = arm_errors, arm
-    return None, _format_errors(value, chosen, errors)
+    return None, _format_pydantic_errors(value, chosen, errors)
 
 
-def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a message for each Python object in a value that cannot be written to a file."""
+def _find_unserializable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield an error message for each Python object in a scenario value that cannot be saved in a YAML file."""
     if isinstance(value, PythonObject):
         kinds = "text, numbers, lists, mappings and fedsim's config objects"
         yield path, f"a scenario can contain only {kinds}; got {value}"
     elif isinstance(value, Mapping):
         for name, inner in value.items():
-            yield from _find_unwritable_objects(inner, (*path, name))
+            yield from _find_unserializable_objects(inner, (*path, name))
     elif isinstance(value, list):
         for number, inner in enumerate(value):
-            yield from _find_unwritable_objects(inner, (*path, str(number)))
+            yield from _find_unserializable_objects(inner, (*path, str(number)))
 
 
 def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]:
@@ -419,15 +441,15 @@ def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]
     return []
 
 
-def _get_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return the nesting depth of the outermost validation error in a value.
+def _get_error_nesting_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
+    """Return how deep inside a nested scenario value its outermost validation error lies.
 
     If a key allows several types, the user probably meant the type whose errors are nested most deeply.
     """
-    return min((len(_get_error_path(value, error["loc"])) for error in errors), default=0)
+    return min((len(_get_error_key_path(value, error["loc"])) for error in errors), default=0)
 
 
-def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
+def _get_error_key_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
     """Return the key path of a pydantic error, without the type names that pydantic inserts for union types."""
     keys = []
     for part in location:
@@ -439,10 +461,12 @@ def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...
     return tuple(keys)
 
 
-def _format_errors(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
+def _format_pydantic_errors(
+    value: Any, annotation: Any, errors: Sequence[ErrorDetails]
+) -> list[tuple[tuple[str, ...], str]]:
     messages: dict[tuple[str, ...], str] = {}
     for error in errors:
-        keys = _get_error_path(value, error["loc"])
+        keys = _get_error_key_path(value, error["loc"])
         given, allowed = value, annotation
         for key in keys:
             given = given[int(key)] if isinstance(given, list) else given[key]

@@ -89,8 +89,11 @@ class _StopParsing(Exception):  # noqa: N818  (used for control flow, not as an 
 
 
 @dataclass
-class _OpenCollection:
-    """A YAML list or mapping that is still being parsed. For a mapping, `nodes` alternates keys and values."""
+class _UnfinishedListOrMapping:
+    """A YAML list or mapping whose end the parser has not reached yet.
+
+    `nodes` holds the items read so far. For a mapping, it alternates keys and values.
+    """
 
     mapping: bool
     location: SourceLocation
@@ -107,7 +110,7 @@ class _TreeBuilder:
         self.file = file
         self.source = source
         self.problems = problems
-        self.open: list[_OpenCollection] = []
+        self.open: list[_UnfinishedListOrMapping] = []
         self.anchors: dict[str, tuple[Node, int] | None] = {}
         self.root: Node | None = None
         self.count = 0
@@ -115,38 +118,38 @@ class _TreeBuilder:
     def compose(self, text: str) -> Document:
         complete = True
         try:
-            self._process_events(yaml.parse(text, Loader=yaml.CSafeLoader))
+            self._process_parser_events(yaml.parse(text, Loader=yaml.CSafeLoader))
         except yaml.MarkedYAMLError as error:
             self._report_syntax_error(error)
             complete = False
         except _StopParsing:
             complete = False
         if not complete and self.open:
-            self.root = self._build_collection(self.open[0])  # The part before the error is still validated.
+            self.root = self._build_list_or_mapping_node(self.open[0])  # The part before the error is still validated.
         return Document(self.root, tuple(self.problems), complete)
 
-    def _process_events(self, events: Iterable[Any]) -> None:
+    def _process_parser_events(self, events: Iterable[Any]) -> None:
         documents = 0
         for event in events:
             if isinstance(event, yaml.ScalarEvent):
                 self._add_node(self._read_scalar(event), 1, event.anchor)
             elif isinstance(event, yaml.CollectionStartEvent):
-                self._open_collection(event)
+                self._begin_list_or_mapping(event)
             elif isinstance(event, yaml.CollectionEndEvent):
                 collection = self.open.pop()
-                self._add_node(self._build_collection(collection), collection.size, collection.anchor)
+                self._add_node(self._build_list_or_mapping_node(collection), collection.size, collection.anchor)
             elif isinstance(event, yaml.AliasEvent):
                 self._resolve_alias(event)
             elif isinstance(event, yaml.DocumentStartEvent):
                 documents += 1
                 if documents > 1:
                     self._report_problem(
-                        self._locate_event(event),
+                        self._get_event_source_location(event),
                         "a second document starts here; a scenario file must hold only one YAML document",
                     )
                     return
 
-    def _locate_event(self, event: Any) -> SourceLocation:
+    def _get_event_source_location(self, event: Any) -> SourceLocation:
         return SourceLocation(self.file, event.start_mark.line + 1, event.start_mark.column + 1, self.source)
 
     def _report_problem(self, location: SourceLocation, message: str, key: str = "") -> None:
@@ -167,11 +170,11 @@ class _TreeBuilder:
         return ".".join(names)
 
     def _read_scalar(self, event: Any) -> ScalarNode:
-        location = self._locate_event(event)
+        location = self._get_event_source_location(event)
         unquoted = event.style is None or event.style == ""
         if event.tag is None or event.tag == "!":
             return ScalarNode(parse_scalar(event.value) if unquoted and event.tag is None else event.value, location)
-        if not self._check_tag(event):
+        if not self._check_yaml_tag_is_allowed(event):
             return ScalarNode(UnreadableValue(), location)
         if event.tag.endswith(":str"):
             return ScalarNode(event.value, location)
@@ -180,29 +183,31 @@ class _TreeBuilder:
             value = float(value) if isinstance(value, int) else _UNDOTTED_FLOATS.get(event.value, value)
         return ScalarNode(value, location)
 
-    def _check_tag(self, event: Any) -> bool:
+    def _check_yaml_tag_is_allowed(self, event: Any) -> bool:
         if event.tag in (None, "!") or event.tag in _PLAIN_TAGS:
             return True
         tag = event.tag.replace("tag:yaml.org,2002:", "!!")
         self._report_problem(
-            self._locate_event(event),
+            self._get_event_source_location(event),
             f"the tag {tag} is not allowed; a scenario may hold only plain values",
             self._format_current_key(),
         )
         return False
 
-    def _open_collection(self, event: Any) -> None:
-        location = self._locate_event(event)
+    def _begin_list_or_mapping(self, event: Any) -> None:
+        location = self._get_event_source_location(event)
         if len(self.open) >= MAX_DEPTH:
             self._abort_parsing(location, f"values are nested more than {MAX_DEPTH} deep")
         if event.anchor:
             # Marks it as unfinished: an alias to it from inside would recurse forever.
             self.anchors[event.anchor] = None
         mapping = isinstance(event, yaml.MappingStartEvent)
-        self.open.append(_OpenCollection(mapping, location, event.anchor, broken=not self._check_tag(event)))
+        self.open.append(
+            _UnfinishedListOrMapping(mapping, location, event.anchor, broken=not self._check_yaml_tag_is_allowed(event))
+        )
 
     def _resolve_alias(self, event: Any) -> None:
-        location = self._locate_event(event)
+        location = self._get_event_source_location(event)
         if event.anchor not in self.anchors:
             self._report_problem(
                 location,
@@ -234,7 +239,7 @@ class _TreeBuilder:
         if level.size > self.count + MAX_ALIAS_EXPANSION:
             self._abort_parsing(level.location, f"aliases repeat more than {MAX_ALIAS_EXPANSION:,} values here")
 
-    def _build_collection(self, collection: _OpenCollection) -> Node:
+    def _build_list_or_mapping_node(self, collection: _UnfinishedListOrMapping) -> Node:
         if collection.broken:
             return ScalarNode(UnreadableValue(), collection.location)
         if not collection.mapping:

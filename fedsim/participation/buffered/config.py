@@ -54,7 +54,10 @@ class BufferedServer:
 
     @property
     def is_simulated(self) -> bool:
-        """Whether client arrivals are simulated from device speeds and availability, and not replayed."""
+        """Whether the arrival times of client updates are simulated from device speeds and availability.
+
+        Otherwise, the asynchronous server replays them from a list or a file.
+        """
         return self.arrivals is None and self.file is None
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -66,8 +69,8 @@ class BufferedServer:
         for step, pairs in enumerate(self.arrivals or ()):
             for index, (client, version) in enumerate(pairs):
                 if version > step:
-                    text = f"client {client} cannot arrive with version {version} in step {step + 1}"
-                    yield f"arrivals.{step}.{index}", f"{text}, because the newest version is then {step}"
+                    text = f"client {client} cannot arrive with model version {version} in step {step + 1}"
+                    yield f"arrivals.{step}.{index}", f"{text}, because the newest model version is then {step}"
             if self.buffer is not None and len(pairs) > self.buffer:
                 yield f"arrivals.{step}", f"lists {len(pairs)} updates, but `buffer` is only {self.buffer}"
         if self.arrivals is not None and (largest := max(map(len, self.arrivals))) < (self.buffer or 1):

@@ -65,9 +65,9 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
             raise ScenarioError(
                 f"{path}: was written for {int(arrays['clients'])} clients, but the scenario has {num_clients}"
             )
-        schedule = RecordedSchedule(num_clients, _build_steps(arrays, num_clients), "server.file")
+        schedule = RecordedSchedule(num_clients, _build_server_steps(arrays, num_clients), "server.file")
         if hash_arrivals(schedule, len(schedule.recorded_steps)).hexdigest() != str(arrays["hash"]):
-            raise ValueError("the arrivals do not match the hash stored in the file")
+            raise ValueError("the recorded client arrivals do not match the hash stored in the file")
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except KeyError as error:
@@ -77,12 +77,15 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
     return schedule
 
 
-def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple[ServerStep, ...]:
+def _build_server_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple[ServerStep, ...]:
     """Rebuild the server steps from the arrays of a schedule file. Raise ValueError if the arrays are inconsistent."""
     for name in (*COLUMNS, "step_s"):
         column = arrays[name]
         if column.ndim != 1 or column.dtype.kind != ("f" if name in TIME_COLUMNS else "i") or not (column >= 0).all():
-            raise ValueError(f"{name} is not a list of non-negative {'times' if name in TIME_COLUMNS else 'integers'}")
+            raise ValueError(
+                f"the schedule's array {name} is not a list of non-negative "
+                f"{'times' if name in TIME_COLUMNS else 'integers'}"
+            )
     times = arrays["step_s"].tolist()
     if len(np.unique(arrays["number"])) < len(arrays["number"]):
         raise ValueError("two training jobs in the file have the same job number")

@@ -15,16 +15,17 @@ from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 
 class UpcomingBuffers:
-    """Samples possible cohorts of an asynchronous server by looking ahead at the next few steps of its schedule.
+    """Provides example cohorts of an asynchronous server by looking ahead at the next few steps of its schedule.
 
-    A finite schedule restarts from its first step when it ends.
+    Each cohort consists of the clients whose updates one step aggregates. A finite schedule restarts from its first
+    step when it ends.
     """
 
     def __init__(self, schedule: ArrivalSchedule, count: int) -> None:
         self._schedule, self._count = schedule, count
-        self._rewind()
+        self._restart_schedule()
 
-    def _rewind(self) -> None:
+    def _restart_schedule(self) -> None:
         schedule = self._schedule
         finite = schedule.recorded_steps if isinstance(schedule, RecordedSchedule) else None
         self._steps: Iterator[ServerStep] = schedule.steps() if finite is None else cycle(finite)
@@ -32,10 +33,13 @@ class UpcomingBuffers:
         self._num_steps_read = 0
 
     def sample(self, step: int) -> list[Cohort]:
-        """Return the cohorts of `count` consecutive server steps from `step` on. Each gets `step` as its round."""
+        """Return the cohorts that an asynchronous server aggregates in `count` consecutive steps, starting at `step`.
+
+        All of them are labeled with the round number `step`, so that they serve as samples of that round's cohort.
+        """
         last = step + self._count - 1
         if self._num_steps_read > last:
-            self._rewind()
+            self._restart_schedule()
         while self._num_steps_read < last:
             self._window.append(next(self._steps))
             self._num_steps_read += 1

@@ -60,7 +60,10 @@ class ServerStep:
 
     @cached_property
     def buffer(self) -> tuple[Job, ...]:
-        """The jobs whose updates this server step aggregates, sorted by client and then by arrival time."""
+        """The client training jobs whose updates the asynchronous server aggregates in this step.
+
+        They are sorted by client and then by arrival time.
+        """
         return tuple(sorted(self.arrived, key=lambda job: job.client))
 
     @cached_property
@@ -78,7 +81,10 @@ class ArrivalSchedule(Protocol):
         """The total number of clients."""
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the server steps in order. Raise ScenarioError if a further step is impossible."""
+        """Yield the aggregation steps of an asynchronous server in order.
+
+        Raise ScenarioError if the schedule cannot provide a further step.
+        """
 
 
 def list_clients(jobs: tuple[Job, ...]) -> Ids:
@@ -87,7 +93,10 @@ def list_clients(jobs: tuple[Job, ...]) -> Ids:
 
 
 def add_step_to_hash(running: ScheduleHash, step: ServerStep) -> None:
-    """Add a server step to a running hash: the number of arrivals, then each (client, model version), as int64."""
+    """Add one step of an asynchronous server to the running hash that identifies its schedule.
+
+    The hashed values are the number of client updates and each update's (client, model version), as int64.
+    """
     numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
     running.add_bytes(np.array(numbers, "<i8").tobytes())
 
@@ -113,18 +122,18 @@ class ScheduleCursor:
 
     def __init__(self, schedule: ArrivalSchedule, max_staleness: int | None = None) -> None:
         self._schedule, self._max_staleness = schedule, max_staleness
-        self._rewind()
+        self._restart_schedule()
 
-    def _rewind(self) -> None:
+    def _restart_schedule(self) -> None:
         self._steps = self._schedule.steps()
         self._step = ServerStep(0, 0.0, (), ())
         self.in_flight: dict[int, Job] = {}
         self.previous_step_time_s = 0.0
 
     def move_to(self, number: int) -> ServerStep:
-        """Advance or rewind to the server step with this number, and return that step."""
+        """Move forward or backward to a given step in an asynchronous server's schedule, and return that step."""
         if number < self._step.number:
-            self._rewind()
+            self._restart_schedule()
         while self._step.number < number:
             self.previous_step_time_s, self._step = self._step.time_s, next(self._steps)
             self.in_flight.update((job.number, job) for job in self._step.dispatched if not job.loss)
@@ -139,5 +148,5 @@ class ScheduleCursor:
 
     @property
     def versions_in_flight(self) -> set[int]:
-        """The versions of the global model that running training jobs started from."""
+        """The versions of the global model from which clients are still training in an asynchronous run."""
         return {job.version for job in self.in_flight.values()}

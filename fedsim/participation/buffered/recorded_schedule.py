@@ -20,7 +20,10 @@ class RecordedSchedule:
     scenario_key: str
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the recorded server steps. Raise ScenarioError if a step beyond the last one is requested."""
+        """Yield the aggregation steps of an asynchronous server from a fixed, recorded schedule.
+
+        Raise ScenarioError if a step beyond the last one is requested.
+        """
         yield from self.recorded_steps
         raise ScenarioError(
             f"rounds: must not exceed the {len(self.recorded_steps)} server steps of {self.scenario_key}"

@@ -61,8 +61,11 @@ class SimulatedSchedule:
         return self.process.num_clients
 
     def steps(self) -> Iterator[ServerStep]:
-        """Yield the server steps in order. Raise ScenarioError if the server's buffer can never fill."""
-        return _Simulation(self).run()
+        """Simulate an asynchronous server and yield its aggregation steps in order.
+
+        Raise ScenarioError if the server's buffer of client updates can never fill.
+        """
+        return _ArrivalSimulation(self).run()
 
 
 class _IdleClients:
@@ -86,7 +89,7 @@ class _IdleClients:
         self._pool[: self.size] = idle_ids
 
     def advance(self, round: int) -> None:
-        """Update the available clients to a later round of the participation process. Earlier rounds are ignored."""
+        """Update the pool of idle clients to match client availability in a later round. Earlier rounds are ignored."""
         if self.varies_by_round and round > self.round:
             self._load_available_clients(round)
 
@@ -107,7 +110,7 @@ class _IdleClients:
             self.size += 1
 
 
-class _Simulation:
+class _ArrivalSimulation:
     """A discrete-event simulation of clients that train concurrently and send updates to an asynchronous server."""
 
     def __init__(self, schedule: SimulatedSchedule) -> None:
@@ -130,40 +133,43 @@ class _Simulation:
             arrived: list[Job] = []
             dropped: list[Job] = []
             while len(arrived) < size:
-                job = self._wait_for_job(len(arrived))
+                job = self._advance_to_next_job_end(len(arrived))
                 if job.loss or (limit is not None and self._version - job.version > limit):
                     dropped.append(job)
-                    self._free_slot(job)
-                    self._count_failure(job.loss or "stale", len(arrived))
+                    self._release_client_and_slot(job)
+                    self._count_failure_to_fill_buffer(job.loss or "stale", len(arrived))
                 else:
                     arrived.append(job)
                     self._failures.clear()
                     if self._server.refill == "arrival":
-                        self._free_slot(job)
+                        self._release_client_and_slot(job)
             for job in arrived if self._server.refill == "step" else ():
-                self._free_slot(job)
+                self._release_client_and_slot(job)
             self._version += 1
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
             self._dispatched, self._repeats = [], Counter()
 
-    def _wait_for_job(self, buffered: int) -> Job:
-        """Start as many clients as `concurrency` allows, advance the clock until a job ends, and return that job."""
+    def _advance_to_next_job_end(self, buffered: int) -> Job:
+        """Advance the simulated time until a client's training job ends, and return that job.
+
+        Idle clients are started first, up to the asynchronous server's `concurrency` limit.
+        """
         idle, round_s = self._idle, self._server.round_s
         if self._free_slots:
             idle.advance(floor(self._now / round_s) + 1)
         while True:
             while self._free_slots and idle.size:
-                self._start_job()
+                self._start_training_job()
             next_round_s = idle.round * round_s if self._free_slots and idle.varies_by_round else inf
             if self._running and self._running[0][0] <= next_round_s:
                 self._now, _, job = heappop(self._running)
                 return job
             if not self._running:
-                self._count_failure("unavailable", buffered)
+                self._count_failure_to_fill_buffer("unavailable", buffered)
             self._now = max(self._now, next_round_s)
             idle.advance(idle.round + 1)
 
-    def _start_job(self) -> None:
+    def _start_training_job(self) -> None:
         number, uniform, factor, loss = next(self._draws)
         client = self._idle.take(uniform)
         seconds, deadline_s = self._schedule.durations.item(client) * factor, self._schedule.clock.deadline_s
@@ -175,12 +181,15 @@ class _Simulation:
         self._dispatched.append(job)
         heappush(self._running, (job.end_s, client, job))
 
-    def _free_slot(self, job: Job) -> None:
+    def _release_client_and_slot(self, job: Job) -> None:
         self._idle.release(job.client)
         self._free_slots += 1
 
-    def _count_failure(self, cause: str, buffered: int) -> None:
-        """Count a dropped update or a round without available clients. Raise ScenarioError after too many in a row."""
+    def _count_failure_to_fill_buffer(self, cause: str, buffered: int) -> None:
+        """Count one failure to fill the asynchronous server's buffer: a dropped update, or no available client.
+
+        Raise ScenarioError after too many failures in a row, so that the simulation cannot loop forever.
+        """
         self._failures[cause] += 1
         if self._failures.total() <= self._max_failures:
             return

@@ -38,16 +38,19 @@ class Modulation(ABC):
         """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
 
     def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
-        """Return the probability that an available client is kept in a round: one number, or one per client."""
+        """Return the probability that an available client still takes part in a round, as one number or one per client.
+
+        Dropping the other clients at random makes the participation probabilities vary over time.
+        """
         return self.compute_factor(round)
 
     @property
     def needs_probabilities(self) -> bool:
-        """Whether this modulation can be applied only if the clients' participation probabilities are known."""
+        """Whether this pattern of time-varying participation requires known participation probabilities."""
         return False
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
-        """Return each client's participation probability after modulation, averaged over one period."""
+        """Return each client's time-varying participation probability, averaged over one period of the pattern."""
         return np.asarray(probabilities * np.mean([self.compute_factor(t) for t in range(1, self.period + 1)]))
 
     def find_probability_problems(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
@@ -97,9 +100,9 @@ class ModulatedProcess:
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
-        """Return the IDs of a round's available clients, after the modulation has dropped some at random."""
+        """Return the IDs of a round's participants, after randomly dropping clients to vary participation over time."""
         available = self.inner.cohort(round)
-        keep_probability = self.modulation.compute_keep_probability(self._base_probabilities, round)
+        keep_probability = self.modulation.compute_keep_probability(self._unmodulated_probabilities, round)
         # Each draw is derived from the client's ID, so that it does not depend on the other available clients.
         numbers = draw_uniforms(derive_key(self.seed, "participation.modulate", round), available)
         available = available[
@@ -108,12 +111,15 @@ class ModulatedProcess:
         return np.asarray(available, np.int64)
 
     @cached_property
-    def _base_probabilities(self) -> Vector | None:
+    def _unmodulated_probabilities(self) -> Vector | None:
         return self.inner.probabilities
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which both the process and the modulation repeat, or None if it is unknown."""
+        """The number of rounds after which the time-varying participation probabilities repeat, or None if unknown.
+
+        It is the common period of the wrapped participation process and the pattern that is applied to it.
+        """
         return periodicity.compute_common_period([periodicity.get_period(self.inner), self.modulation.period])
 
     def expected(self, round: int) -> Vector | None:
@@ -122,7 +128,7 @@ class ModulatedProcess:
         return (
             None
             if base is None
-            else np.asarray(base * self.modulation.compute_keep_probability(self._base_probabilities, round))
+            else np.asarray(base * self.modulation.compute_keep_probability(self._unmodulated_probabilities, round))
         )
 
     @cached_property
@@ -132,8 +138,8 @@ class ModulatedProcess:
         If the wrapped process is periodic too, the mean is computed round by round, because the two can be correlated.
         The result is None if that would take too long, or if the probabilities of single rounds are unknown.
         """
-        if self._base_probabilities is None:
+        if self._unmodulated_probabilities is None:
             return None
-        closed_form = self.modulation.compute_mean_probabilities(self._base_probabilities)
+        closed_form = self.modulation.compute_mean_probabilities(self._unmodulated_probabilities)
         independent = periodicity.are_periods_independent([periodicity.get_period(self.inner), self.modulation.period])
         return closed_form if independent else periodicity.compute_mean_probabilities(self, closed_form)

@@ -32,9 +32,9 @@ class Interleaved(Modulation):
         return Sine(period=self.period, amplitude=self.amplitude).compute_factor(round)
 
     def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
-        """Return the probability that each available client is kept in a round.
+        """Return the probability that each available client still takes part in a round, following a sine wave.
 
-        It is the value of the sine wave, or 0 if the client's modulated participation probability is below `cutoff`.
+        It is 0 for a client whose participation probability times the sine wave is below `cutoff`.
         """
         assert probabilities is not None, "checked when the process is built"
         factor = self.compute_factor(round)
@@ -42,11 +42,14 @@ class Interleaved(Modulation):
 
     @property
     def needs_probabilities(self) -> bool:
-        """Always True: this pattern needs the clients' participation probabilities to compare them with `cutoff`."""
+        """Always True: participation probabilities must be known, because this pattern sets small ones to 0."""
         return True
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
-        """Return each client's participation probability after modulation, averaged over one period."""
+        """Return each client's participation probability, averaged over one period of the sine wave.
+
+        Rounds in which the probability falls below `cutoff` count as 0.
+        """
         total = np.zeros(len(probabilities))
         for t in range(1, self.period + 1):
             total += probabilities * self.compute_keep_probability(probabilities, t)

@@ -25,7 +25,7 @@ class AllOfProcess:
     parts: tuple[ParticipationProcess, ...]
 
     def cohort(self, round: int) -> Ids:
-        """Return the IDs of the clients that all combined processes include in a round."""
+        """Return the IDs of the clients that every participation process under `all_of` selects in a round."""
         present = np.ones(self.num_clients, bool)
         for part in self.parts:
             included = np.zeros(self.num_clients, bool)
@@ -40,26 +40,26 @@ class AllOfProcess:
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown."""
-        return _multiply_if_known([periodicity.get_round_probabilities(part, round) for part in self.parts])
+        return _multiply_known_probabilities([periodicity.get_round_probabilities(part, round) for part in self.parts])
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """Each client's participation probability: the product over the combined processes, or None if unknown.
+        """Each client's probability of being selected by every participation process in `all_of`, or None if unknown.
 
-        If periodic processes have periods that are not coprime, the rounds in which they overlap are counted instead.
-        The result is None if counting would take too long.
+        It is usually the product of the probabilities. If the processes have periods that are not coprime, the rounds
+        in which they overlap are counted instead. The result is None if counting would take too long.
         """
         if periodicity.are_periods_independent([periodicity.get_period(part) for part in self.parts]):
-            return _multiply_if_known([part.probabilities for part in self.parts])
+            return _multiply_known_probabilities([part.probabilities for part in self.parts])
         varying = tuple(part for part in self.parts if periodicity.get_period(part) != 1)
-        closed_form = _multiply_if_known([part.probabilities for part in varying])
+        closed_form = _multiply_known_probabilities([part.probabilities for part in varying])
         constant = [part.probabilities for part in self.parts if periodicity.get_period(part) == 1]
-        return _multiply_if_known(
+        return _multiply_known_probabilities(
             [periodicity.compute_mean_probabilities(AllOfProcess(self.num_clients, varying), closed_form), *constant]
         )
 
 
-def _multiply_if_known(shares: list[Vector | None]) -> Vector | None:
+def _multiply_known_probabilities(shares: list[Vector | None]) -> Vector | None:
     known = [share for share in shares if share is not None]
     return reduce(np.multiply, known) if len(known) == len(shares) else None
 
@@ -86,23 +86,26 @@ class AllOf(Participation):
         return AllOfProcess(world.num_clients, tuple(parts))
 
     def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
-        """Return the environment for each combined process. All have the same clients, but different seeds."""
+        """Return the run settings for each participation process listed under `all_of`.
+
+        All processes get the same clients but different seeds, so that they are independent.
+        """
         return [build_child_environment(world, k) for k in range(len(self.processes))]
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for invalid options of the combined participation processes."""
         if not self.processes:
-            yield "processes", "needs at least one process"
+            yield "processes", "needs at least one process to combine, such as `{kind: bernoulli, probabilities: 0.5}`"
         for k, config in enumerate(self.processes):
             yield from prefix_problems(f"processes.{k}", config.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for combined processes whose options conflict with the number of clients."""
+        """Yield (key, error message) if a participation process under `all_of` does not fit the number of clients."""
         for k, config in enumerate(self.processes):
             yield from prefix_problems(f"processes.{k}", config.find_population_problems(world))
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
-        """Return a reason if one of the combined processes never includes any client, and None otherwise."""
+        """Return a reason if a participation process under `all_of` never selects any client, and None otherwise."""
         reasons = (
             part.explain_no_participants(inner, rounds)
             for part, inner in zip(self.processes, self.build_child_environments(world), strict=True)

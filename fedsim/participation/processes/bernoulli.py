@@ -36,7 +36,10 @@ class BernoulliProcess:
 
     @cached_property
     def thresholds(self) -> BernoulliThresholds:
-        """The participation probabilities, converted to thresholds for fast comparison with random numbers."""
+        """The participation probabilities as thresholds: a client takes part if its random number is below its own.
+
+        Comparing raw random numbers with thresholds is faster than converting them to floats.
+        """
         return BernoulliThresholds.from_probabilities(self.probabilities)
 
     def cohort(self, round: int) -> Ids:

@@ -83,12 +83,12 @@ class Cyclic(ParticipationWithProbabilities):
         self.raise_if_invalid(world)
         window = np.maximum(1, np.rint(self.period * resolve_probabilities(self.probabilities, world))).astype(np.int32)
         if self.phase == "turns":
-            return CyclicProcess(self.period, window, self._compute_window_starts(int(window[0]), world))
+            return CyclicProcess(self.period, window, self._compute_availability_starts(int(window[0]), world))
         num_starts = np.full_like(window, self.period) if self.phase == "uniform" else self.period - window
         offset = np.floor(create_generator(world.seed, "participation.cyclic").random(world.num_clients) * num_starts)
         return CyclicProcess(self.period, window, offset.astype(np.int32))
 
-    def _compute_window_starts(self, window: int, world: EnvironmentInfo) -> npt.NDArray[np.int32]:
+    def _compute_availability_starts(self, window: int, world: EnvironmentInfo) -> npt.NDArray[np.int32]:
         """Return the first round of each client's window of availability when groups of clients take turns."""
         groups = np.arange(world.num_clients) * (self.period // window) // world.num_clients
         passed = int(create_generator(world.seed, "participation.cyclic").random() * window)
@@ -103,5 +103,6 @@ class Cyclic(ParticipationWithProbabilities):
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
             yield (
                 "phase",
-                "`turns` needs windows of equal length; give one probability, not a list or a distribution",
+                "`turns` needs all clients to be available for equally many rounds; "
+                "give one probability, not a list or a distribution",
             )

@@ -66,7 +66,7 @@ class GroupsProcess:
         return np.concatenate([np.zeros(0, np.int64), *cohorts])
 
     @property
-    def _is_permanent(self) -> bool:
+    def _are_all_groups_always_active(self) -> bool:
         return all(group.joins_at == 1 and group.leaves_at is None for group in self.groups)
 
     @property
@@ -76,19 +76,25 @@ class GroupsProcess:
         It is None if a group's period is unknown, or if a group joins late or leaves early.
         """
         periods = [periodicity.get_period(part) for part in self.parts]
-        return periodicity.compute_common_period(periods) if self._is_permanent else None
+        return periodicity.compute_common_period(periods) if self._are_all_groups_always_active else None
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown for a group."""
-        return _concatenate_if_known([periodicity.get_round_probabilities(part, round) for part in self.parts])
+        return _concatenate_known_probabilities(
+            [periodicity.get_round_probabilities(part, round) for part in self.parts]
+        )
 
     @property
     def probabilities(self) -> Vector | None:
         """Each client's participation probability. None if it is unknown, or if a group joins late or leaves."""
-        return _concatenate_if_known([part.probabilities for part in self.parts]) if self._is_permanent else None
+        return (
+            _concatenate_known_probabilities([part.probabilities for part in self.parts])
+            if self._are_all_groups_always_active
+            else None
+        )
 
 
-def _concatenate_if_known(parts: list[Vector | None]) -> Vector | None:
+def _concatenate_known_probabilities(parts: list[Vector | None]) -> Vector | None:
     known = [part for part in parts if part is not None]
     return np.concatenate(known) if len(known) == len(parts) else None
 
@@ -132,7 +138,7 @@ class Groups(Participation):
         return (0, *bounds)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for group shares that do not add up to 1, and for invalid group options."""
+        """Yield (key, error message) if the shares of the client groups do not add up to 1, or a group is invalid."""
         if not self.groups:
             yield "groups", "needs at least one group"
         open_groups = [k for k, group in enumerate(self.groups) if group.share is None and group.size is None]
@@ -183,7 +189,7 @@ class Groups(Participation):
         return None if None in reasons else reasons[0]
 
     def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
-        """Return the environment (seed and clients) for each group's participation process."""
+        """Return the random seed and the subset of clients for each client group's own participation process."""
         starts = self.compute_group_boundaries(world.num_clients)
         return [
             build_child_environment(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))

@@ -50,19 +50,22 @@ class MarkovProcess:
         """Return the IDs of the clients whose Markov chain is in the available state in a round."""
         cached_round, state = self._cache if self._cache[0] <= round else self._start
         if round > cached_round:
-            if_away, if_present = self._compute_transitions(round)
+            if_away, if_present = self._compute_next_availability(round)
             for step in range(round - 1, cached_round, -1):
                 if np.array_equal(if_away, if_present):  # earlier rounds no longer matter
                     break
-                returns, stays = self._compute_transitions(step)
+                returns, stays = self._compute_next_availability(step)
                 # Apply the earlier step first, then the composition of the later ones.
                 if_away, if_present = np.where(returns, if_present, if_away), np.where(stays, if_present, if_away)
             state = np.where(state, if_present, if_away)
         self._cache = (round, state)
         return np.flatnonzero(state).astype(np.int64)
 
-    def _compute_transitions(self, round: int) -> tuple[Mask, Mask]:
-        """Return each client's availability in a round for two cases: it was absent before, or it was present."""
+    def _compute_next_availability(self, round: int) -> tuple[Mask, Mask]:
+        """Return whether each client is available in a round, for both possible states of its Markov chain before it.
+
+        The first result applies if the client was absent in the previous round, and the second if it was present.
+        """
         numbers = draw_round_uniforms(self.seed, "participation.markov", round, self.num_clients)
         return numbers.is_below(self._return), numbers.is_below(self._stay)
 

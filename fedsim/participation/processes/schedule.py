@@ -79,7 +79,7 @@ class Schedule(Participation):
                 yield f"cohorts.{index}", f"names a client twice: {list(cohort)}"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for client IDs that do not exist, and for an invalid schedule file."""
+        """Yield (key, error message) if a fixed participation schedule names unknown clients or has an invalid file."""
         for index, cohort in enumerate(self.cohorts or ()):
             for client in sorted({c for c in cohort if not 0 <= c < world.num_clients})[:1]:
                 allowed = f"clients are numbered 0 to {world.num_clients - 1}"

@@ -28,10 +28,10 @@ FULL_PARTICIPATION = Full()
 
 @dataclass(eq=False)
 class SeparationProcess:
-    """Samples `size` of the available clients that last took part at least `rounds` rounds ago.
+    """Samples `size` available clients per round, with at least `rounds` rounds between a client's participations.
 
-    The state is each client's last round. Requested in order, each round costs one step; an earlier round is recomputed
-    from round 1.
+    The process stores the last round in which each client took part. Requesting rounds in order is fast. An earlier
+    round is recomputed from round 1.
     """
 
     seed: int
@@ -44,9 +44,9 @@ class SeparationProcess:
     _cohort: Ids = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        self._restart()
+        self._reset_participation_history()
 
-    def _restart(self) -> None:
+    def _reset_participation_history(self) -> None:
         self._last = np.full(self.num_clients, _NEVER, np.int64)
         self._round, self._cohort = 0, np.zeros(0, np.int64)
 
@@ -58,7 +58,7 @@ class SeparationProcess:
     def cohort(self, round: int) -> Ids:
         """Return the sorted IDs of a round's participants, none of which has taken part too recently."""
         if round < self._round:
-            self._restart()
+            self._reset_participation_history()
         while self._round < round:
             self._advance_one_round()
         return self._cohort.copy()
@@ -72,9 +72,10 @@ class SeparationProcess:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which the participation probabilities repeat, or None if it is unknown.
+        """The number of rounds after which the clients' participation probabilities repeat, or None if it is unknown.
 
-        It is `rounds` if all clients return after exactly that many rounds, and 1 if the process is stationary.
+        If every client takes part again as soon as the minimum gap (`rounds`) allows, the period equals that gap. It is
+        1 if the probabilities are the same in every round.
         """
         if isinstance(self.inner, FullProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
@@ -84,7 +85,8 @@ class SeparationProcess:
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown.
 
-        It is the long-run probability, unless all clients return after exactly `rounds` rounds. Then it is 0 or 1.
+        It is usually the long-run probability. If every client takes part again as soon as the minimum gap (`rounds`)
+        allows, the cohorts are fixed, and it is 0 or 1.
         """
         if self.period == 1:
             return self.probabilities
@@ -142,15 +144,15 @@ class Separation(Participation):
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for invalid options of the nested availability process (the option `of`)."""
+        """Yield (key, error message) if the process that decides which clients are available (`of`) is invalid."""
         yield from prefix_problems("of", self.of.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if `size` or the availability process conflicts with the number of clients."""
+        """Yield (key, error message) if the cohort size or availability options do not fit the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
         yield from prefix_problems("of", self.of.find_population_problems(build_child_environment(world, 0)))
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
-        """Return a reason if the nested availability process never includes any client, and None otherwise."""
+        """Return a reason if no client is ever available to be sampled, and None otherwise."""
         return self.of.explain_no_participants(build_child_environment(world, 0), rounds)

@@ -173,17 +173,18 @@ def merge_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector
     order = np.lexsort((start, clients))
     clients, start, end = clients[order], start[order], end[order]
     rank = np.cumsum(np.concatenate([[0], np.diff(clients) != 0]))
-    latest_end = _running_max(rank, end)
+    latest_end = _running_max_per_group(rank, end)
     opens = np.concatenate([[True], (np.diff(rank) != 0) | (start[1:] > latest_end[:-1])])
     firsts = np.flatnonzero(opens)
     last = np.append(firsts[1:], len(clients)) - 1
     return clients[firsts], start[firsts], latest_end[last]
 
 
-def _running_max(group: Ids, values: Vector) -> Vector:
-    """Return the running maximum of the values inside each group; groups are consecutive and ascending.
+def _running_max_per_group(group: Ids, values: Vector) -> Vector:
+    """Return the cumulative maximum of `values`, restarting at each group, to merge a client's availability windows.
 
-    Each group gets an offset. The offset is added to ranks instead of values, so that no precision is lost.
+    The group IDs must be sorted. Each group gets an offset, which is added to the ranks of the values instead of the
+    values, so that no precision is lost.
     """
     sorted_values, rank = np.unique(values, return_inverse=True)
     lifted = np.maximum.accumulate(group * len(sorted_values) + rank)

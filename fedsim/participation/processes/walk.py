@@ -77,7 +77,10 @@ class WalkTransitions:
         return row
 
     def move_tokens(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
-        """Take one random-walk step for each token, given one uniform random number each. Return the new positions."""
+        """Move each random walker (token) one step on the graph of clients, and return the clients that they reach.
+
+        Each token uses one of the given uniform random numbers.
+        """
         cumulative = np.cumsum(self.compute_move_probabilities(x, positions), axis=-1)
         # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
         limit = (self.base_probabilities[positions] > 0) * np.arange(1, self.base_probabilities.shape[1] + 1)
@@ -112,7 +115,10 @@ class WalkProcess:
         return np.unique(self.get_state(round)[1])
 
     def get_state(self, round: int) -> tuple[Vector, Ids]:
-        """Return each client's visit frequency and the random walk's positions after a round. Round 0 is the start."""
+        """Return how often the random walks have visited each client after a round, and the clients where they are.
+
+        The visits are given as frequencies. Round 0 gives the initial state.
+        """
         block = min(max(0, round - 1) // STEPS_PER_BLOCK, len(self._starts) - 1)
         cached_round, (x, positions) = block * STEPS_PER_BLOCK, self._starts[block]
         if cached_round <= self._cache[0] <= round:
@@ -120,7 +126,7 @@ class WalkProcess:
         x = x.copy()
         for step in range(cached_round + 1, round + 1):
             positions = self._steps.move_tokens(
-                np.broadcast_to(x, (self.tokens, len(x))), positions, self._draw_uniforms(step)
+                np.broadcast_to(x, (self.tokens, len(x))), positions, self._draw_uniform_per_walker(step)
             )
             rate = (step + 1.0) ** -self.gamma
             x *= 1.0 - rate
@@ -130,7 +136,7 @@ class WalkProcess:
         self._cache = (round, x, positions)
         return x.copy(), positions
 
-    def _draw_uniforms(self, step: int) -> Vector:
+    def _draw_uniform_per_walker(self, step: int) -> Vector:
         block, offset = divmod(step - 1, STEPS_PER_BLOCK)
         if self._numbers[0] != block:
             drawn = create_generator(self.seed, "participation.walk", block).random((STEPS_PER_BLOCK, self.tokens))
@@ -178,14 +184,14 @@ class Walk(Participation):
             raise ScenarioError(f"participation.topology: {error}") from error
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if the graph is invalid or changes from round to round."""
+        """Yield (key, error message) if the client graph of the random walk is invalid or changes between rounds."""
         yield from prefix_problems("topology", self.topology.find_problems())
         if self.topology.is_time_varying:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if the graph is disconnected or the options conflict with the client count."""
+        """Yield (key, error message) if the random walk's graph is disconnected or its options need more clients."""
         problems = [*prefix_problems("topology", self.topology.find_problems_in(world))]
         yield from problems
         if self.tokens > world.num_clients:

@@ -59,11 +59,11 @@ class SavedSchedule:
         ------
         InputsChangedError : the file was modified in place after validation. Replacing or removing it is harmless.
         """
-        if isinstance(self.matrix, np.memmap) and self._was_modified():
+        if isinstance(self.matrix, np.memmap) and self._was_file_modified():
             raise InputsChangedError(f"participation.file: {self.path}: was modified while a run was reading it")
         return np.asarray(self.matrix[(round - 1) % self.rounds])
 
-    def _was_modified(self) -> bool:
+    def _was_file_modified(self) -> bool:
         try:
             size, changed, _, inode = read_signature(os.fspath(self.path))
         except OSError:  # The file was removed, but the memory map stays readable.
@@ -109,16 +109,16 @@ def read_schedule(path: str | Path) -> SavedSchedule:
     try:
         initial_signature = read_signature(os.fspath(path))
         with zipfile.ZipFile(path) as archive:
-            return _validate(path, archive, initial_signature)
+            return _validate_schedule_archive(path, archive, initial_signature)
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except _UNREADABLE as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
-def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: FileSignature) -> SavedSchedule:
+def _validate_schedule_archive(path: Path, archive: zipfile.ZipFile, initial_signature: FileSignature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
-        SCHEDULE_FORMAT.check_version(int(_read_scalar(archive, KEY)), path)
+        SCHEDULE_FORMAT.check_version(int(_read_scalar_from_archive(archive, KEY)), path)
     if "step_s.npy" in archive.namelist():
         raise ScenarioError(f"{path}: is the schedule of a buffered server; use it as `server.file`")
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
@@ -127,60 +127,66 @@ def _validate(path: Path, archive: zipfile.ZipFile, initial_signature: FileSigna
         raise ScenarioError(
             f"{path}: not a schedule file: lacks {names} (the required arrays are matrix, rounds, clients and hash)"
         )
-    rounds, clients = (int(_read_scalar(archive, name)) for name in ("rounds", "clients"))
+    rounds, clients = (int(_read_scalar_from_archive(archive, name)) for name in ("rounds", "clients"))
     if rounds < 1 or clients < 1:
         raise ScenarioError(f"{path}: rounds and clients must be at least 1, got {rounds} and {clients}")
     with archive.open("matrix.npy") as member:
-        _check_header(path, member, (rounds, (clients + 7) // 8))
+        _check_npy_matrix_header(path, member, (rounds, (clients + 7) // 8))
         start = member.tell()
         digest, padding_bits = sha256(), 0
         row_bytes = (clients + 7) // 8
-        for block in _read_blocks(member, rounds, row_bytes):
+        for block in _read_matrix_row_blocks(member, rounds, row_bytes):
             digest.update(block.tobytes())
             # The padding bits after the last client must be 0.
             padding_bits |= int(np.bitwise_or.reduce(block[:, -1])) & (0xFF >> ((clients - 1) % 8 + 1))
-    if digest.hexdigest() != str(_read_scalar(archive, "hash")):
-        raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
+    if digest.hexdigest() != str(_read_scalar_from_archive(archive, "hash")):
+        raise ScenarioError(f"{path}: corrupted: the participation matrix does not match the hash stored in the file")
     if padding_bits:
-        raise ScenarioError(f"{path}: the matrix marks clients that do not exist (the last client is {clients - 1})")
-    matrix = _load_matrix(path, archive, start, (rounds, row_bytes))
+        raise ScenarioError(
+            f"{path}: the participation matrix marks clients that do not exist (the last client is {clients - 1})"
+        )
+    matrix = _load_participation_matrix(path, archive, start, (rounds, row_bytes))
     return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, initial_signature)
 
 
-def _read_scalar(archive: zipfile.ZipFile, name: str) -> Any:
+def _read_scalar_from_archive(archive: zipfile.ZipFile, name: str) -> Any:
     if archive.getinfo(f"{name}.npy").file_size > 4096:  # Check before reading: a small archive may expand to any size.
-        raise ValueError(f"{name} is not a single value")
+        raise ValueError(f"the schedule's array {name} is not a single value")
     with archive.open(f"{name}.npy") as member:
         value = np.lib.format.read_array(member, allow_pickle=False)
     if value.size != 1 or value.dtype.kind not in ("U" if name == "hash" else "iu"):
-        raise ValueError(f"{name} is not a single {'string' if name == 'hash' else 'integer'}")
+        raise ValueError(f"the schedule's array {name} is not a single {'string' if name == 'hash' else 'integer'}")
     return value.reshape(-1)[0]
 
 
-def _check_header(path: Path, member: IO[bytes], expected: tuple[int, int]) -> None:
+def _check_npy_matrix_header(path: Path, member: IO[bytes], expected: tuple[int, int]) -> None:
     version = np.lib.format.read_magic(member)
     read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
     shape, fortran, dtype = read(member)
     if shape != expected or dtype != np.uint8:
         wanted = f"{expected[0]} x {expected[1]} of uint8 for {expected[0]} rounds (ceil(clients / 8) bytes each)"
-        raise ScenarioError(f"{path}: matrix has shape {shape} of {dtype}, expected {wanted}")
+        raise ScenarioError(f"{path}: the participation matrix has shape {shape} of {dtype}, expected {wanted}")
     if fortran and min(shape) > 1:
-        raise ScenarioError(f"{path}: matrix is stored column by column; store it row by row (numpy order C)")
+        raise ScenarioError(
+            f"{path}: the participation matrix is stored column by column; store it row by row (numpy order C)"
+        )
 
 
-def _read_blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDArray[np.uint8]]:
+def _read_matrix_row_blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDArray[np.uint8]]:
     rows = max(1, _BLOCK_BYTES // row_bytes)
     for first in range(0, rounds, rows):
         size = min(rows, rounds - first) * row_bytes
         data = member.read(size)
         if len(data) < size:
-            raise EOFError("the matrix has fewer rounds than its header declares")
+            raise EOFError("the participation matrix has fewer rounds than its .npy header declares")
         yield np.frombuffer(data, np.uint8).reshape(-1, row_bytes)
     if member.read(1):
-        raise ValueError("the matrix is longer than its header declares")
+        raise ValueError("the participation matrix has more data than its .npy header declares")
 
 
-def _load_matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, int]) -> npt.NDArray[np.uint8]:
+def _load_participation_matrix(
+    path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, int]
+) -> npt.NDArray[np.uint8]:
     entry = archive.getinfo("matrix.npy")
     if entry.compress_type != zipfile.ZIP_STORED:
         return np.frombuffer(archive.read(entry)[start:], np.uint8).reshape(shape)

@@ -108,10 +108,10 @@ def draw_participation_heat_map(axes: Axes, summary: ScheduleSummary) -> None:
     if not exact:
         bar = axes.figure.colorbar(image, ax=axes, pad=0.02, fraction=0.05)
         bar.outline.set_visible(False)
-        axes.set_title(_describe_cell_size(summary), **NOTE_STYLE)
+        axes.set_title(_describe_heat_map_cell_size(summary), **NOTE_STYLE)
 
 
-def _describe_cell_size(summary: ScheduleSummary) -> str:
+def _describe_heat_map_cell_size(summary: ScheduleSummary) -> str:
     clients, rounds = (
         -(-summary.num_clients // summary.heat_map.shape[0]),
         -(-summary.rounds // summary.heat_map.shape[1]),

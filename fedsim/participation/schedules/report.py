@@ -27,8 +27,8 @@ def summarize_as_numbers(
         "cohort_max": int(summary.cohort_sizes.max()),
         "empty_probability": summary.empty_round_probability,
         "empty_rounds": int((summary.cohort_sizes == 0).sum()),
-        "p_asked": None if expected is None else _summarize_spread(expected),
-        "p_realised": _summarize_spread(observed),
+        "p_asked": None if expected is None else _compute_mean_min_max(expected),
+        "p_realised": _compute_mean_min_max(observed),
         "p_largest_difference": None if expected is None else float(np.abs(observed - expected).max()),
         "clients_never_seen": int((summary.participation_counts == 0).sum()),
         "age_mean": float(summary.mean_age.mean()),
@@ -40,8 +40,8 @@ def summarize_as_numbers(
         "gap_mean": float((np.arange(summary.rounds + 1) * summary.gap_histogram).sum() / num_gaps)
         if num_gaps
         else None,
-        "gap_median": _compute_gap_quantile(summary, 0.5),
-        "gap_95": _compute_gap_quantile(summary, 0.95),
+        "gap_median": _compute_participation_gap_quantile(summary, 0.5),
+        "gap_95": _compute_participation_gap_quantile(summary, 0.95),
         "gap_max": int(gap_lengths[-1]) if gap_lengths.size else None,
     }
     if label_counts is not None and rates is not None and label_counts.shape[1] > 1:
@@ -64,7 +64,11 @@ def build_table_rows(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
             f"{_format_number(numbers['cohort_mean'])} ({numbers['cohort_min']:,} to {numbers['cohort_max']:,})",
         ),
         ("empty rounds", _format_percent(numbers["empty_probability"]), f"{numbers['empty_rounds']:,} of {rounds:,}"),
-        ("p_i, mean (range)", _format_range(numbers["p_asked"]), _format_range(numbers["p_realised"])),
+        (
+            "p_i, mean (range)",
+            _format_mean_and_range(numbers["p_asked"]),
+            _format_mean_and_range(numbers["p_realised"]),
+        ),
         ("largest difference of a p_i", "", _format_number(numbers["p_largest_difference"])),
         ("clients never seen", "", f"{numbers['clients_never_seen']:,} of {clients:,}"),
         ("age, mean over clients", "", _format_number(numbers["age_mean"])),
@@ -95,7 +99,7 @@ def bin_participation_gaps(summary: ScheduleSummary) -> list[tuple[str, float]]:
     return bins
 
 
-def _summarize_spread(values: Vector) -> dict[str, float]:
+def _compute_mean_min_max(values: Vector) -> dict[str, float]:
     return {"mean": float(values.mean()), "min": float(values.min()), "max": float(values.max())}
 
 
@@ -103,7 +107,7 @@ def _replace_nan_with_none(value: float) -> float | None:
     return None if isnan(value) else value
 
 
-def _compute_gap_quantile(summary: ScheduleSummary, share: float) -> int | None:
+def _compute_participation_gap_quantile(summary: ScheduleSummary, share: float) -> int | None:
     summed = np.cumsum(summary.gap_histogram)
     return int(np.searchsorted(summed, share * summed[-1])) if summed[-1] else None
 
@@ -118,7 +122,7 @@ def _format_percent(value: float | None) -> str:
     return "-" if value is None else f"{100 * value:.3g} %"
 
 
-def _format_range(spread: dict[str, float] | None) -> str:
+def _format_mean_and_range(spread: dict[str, float] | None) -> str:
     if spread is None:
         return "-"
     mean, low, high = (_format_number(spread[key]) for key in ("mean", "min", "max"))

@@ -124,7 +124,7 @@ def summarize_process(process: ParticipationProcess, rounds: int) -> ScheduleSum
         num_returns=int(sizes[1:].sum()) - stayed,
         heat_map=presence,
         probabilities=process.probabilities,
-        empty_round_probability=_compute_empty_probability(process),
+        empty_round_probability=_compute_empty_round_probability(process),
     )
 
 
@@ -150,14 +150,17 @@ def compute_label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, V
 
 
 def _compute_bin_sizes(total: int, parts: int) -> Vector:
-    """Return the sizes of `parts` nearly equal bins of `total` items. Item k is in bin k * parts // total."""
+    """Return the bin sizes when `total` rounds or clients are divided into `parts` nearly equal bins.
+
+    Item k is in bin k * parts // total.
+    """
     edges = -(-np.arange(parts + 1) * total // parts)
     return np.diff(edges).astype(np.float64)
 
 
-def _compute_empty_probability(process: ParticipationProcess) -> float | None:
+def _compute_empty_round_probability(process: ParticipationProcess) -> float | None:
     if isinstance(process, SelectedProcess):
-        return _compute_empty_probability(process.inner)  # the sample is empty only if no client is available
+        return _compute_empty_round_probability(process.inner)  # the sample is empty only if no client is available
     if isinstance(process, FullProcess | UniformProcess):
         return 0.0
     if isinstance(process, BernoulliProcess | MarkovProcess):

@@ -57,7 +57,8 @@ def check_metric_exists(evaluate: EvaluationConfig, task: LearningTask | None) -
 def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject per-client evaluation options that user-defined local training does not support.
 
-    A Flower app rules out per-client evaluation. A custom `client.work` rules out fine-tuning before the evaluation.
+    Per-client evaluation is not possible with a Flower app. Fine-tuning before the evaluation is not possible with a
+    custom training loop (`client.work`).
     """
     if client.app is not None:
         yield CLIENTS_KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"

@@ -30,20 +30,23 @@ _FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
 
 
 def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
-    """Run every check that applies to a scenario's valid sections, and yield (key path, error message) pairs."""
+    """Check that the sections of a scenario are compatible with each other, and yield (key path, error message) pairs.
+
+    Every applicable check runs, except those that need a section that is itself invalid.
+    """
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
         return
-    yield from _run_checks(sections, per_strategy=False)
+    yield from _run_registered_checks(sections, per_strategy=False)
     for number, strategy in enumerate(sections.get("compare") or ()):
-        for path, message in _run_checks({**sections, "strategy": strategy}, per_strategy=True):
+        for path, message in _run_registered_checks({**sections, "strategy": strategy}, per_strategy=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
     if any(isinstance(config, ClusterRule) for config in (sections.get("strategy"), *(sections.get("compare") or ()))):
-        yield from check_inner_rules(sections, partial(_run_checks, per_strategy=False))
+        yield from check_inner_rules(sections, partial(_run_registered_checks, per_strategy=False))
 
 
-def _run_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
+def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
     """Run the registered checks that apply to a scenario's settings, and yield (key path, error message) pairs.
 
     With `per_strategy`, only the checks that are repeated for each strategy of a comparison run.
@@ -74,9 +77,10 @@ def _run_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIt
 def run_config_check(
     section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None
 ) -> ProblemIterator:
-    """Run a config object's own validation against the clients or input files, and yield (key path, message).
+    """Validate one scenario section against the number of clients or the input files, using the section's own method.
 
-    `check` is called with `context`. The default is the config's method `find_problems_in`.
+    Yield (key path, error message) pairs. The method `check` is called with `context`, and defaults to the config's
+    `find_problems_in`.
     """
     try:
         problems = list((check or config.find_problems_in)(context))
@@ -100,7 +104,7 @@ def check_probabilities_are_known(
     """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
     if devices is not None and devices.can_drop_clients:
         reason = "the probability of replying in time also depends on the devices"
-    elif _are_probabilities_unknown(data, participation, folder):
+    elif _is_participation_rate_unknown(data, participation, folder):
         reason = f"participation of kind {participation.kind} has no known probabilities with these options"
     else:
         return
@@ -109,7 +113,7 @@ def check_probabilities_are_known(
     yield ("strategy", "probabilities"), text
 
 
-def _are_probabilities_unknown(data: Any, participation: Participation, folder: str) -> bool:
+def _is_participation_rate_unknown(data: Any, participation: Participation, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         return participation.kind in ("schedule", "trace")
@@ -121,7 +125,7 @@ def _are_probabilities_unknown(data: Any, participation: Participation, folder: 
             True
             for _ in run_config_check("participation", participation, world, participation.find_population_problems)
         ):
-            return _get_process_probabilities(participation, world) is None
+            return _get_participation_probabilities(participation, world) is None
     return False
 
 
@@ -129,7 +133,7 @@ def _make_placeholder_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
-def _get_process_probabilities(participation: Participation, world: EnvironmentInfo) -> Any:
+def _get_participation_probabilities(participation: Participation, world: EnvironmentInfo) -> Any:
     try:
         return participation.process(world).probabilities
     except ScenarioError:  # This separate error is reported when the run is assembled.
@@ -139,11 +143,11 @@ def _get_process_probabilities(participation: Participation, world: EnvironmentI
 @register_check("client")
 def check_client_optimizer(client: LocalTrainingConfig) -> ProblemIterator:
     """Check that the client optimizer exists and that no option of another optimizer is set."""
-    yield from ((("client", key), message) for key, message in _check_optimizer(client))
+    yield from ((("client", key), message) for key, message in _find_client_optimizer_errors(client))
 
 
 @lru_cache(maxsize=64)
-def _check_optimizer(client: LocalTrainingConfig) -> tuple[tuple[str, str], ...]:
+def _find_client_optimizer_errors(client: LocalTrainingConfig) -> tuple[tuple[str, str], ...]:
     known, defaults = optimizers.get_catalog(), get_defaults(LocalTrainingConfig)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"

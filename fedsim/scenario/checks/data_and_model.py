@@ -31,7 +31,10 @@ def check_quadratic_dataset_model(data: Any, model: Any) -> ProblemIterator:
 
 @register_check("data.dataset=quadratic")
 def check_quadratic_has_no_batches(client: LocalTrainingConfig) -> ProblemIterator:
-    """Reject mixed precision, gradient accumulation and activation checkpointing for the `quadratic` dataset."""
+    """Reject mini-batch options for the synthetic `quadratic` dataset, which has no examples.
+
+    These options are mixed precision, gradient accumulation and activation checkpointing.
+    """
     if client.memory_saving_option is not None:
         yield ("client", client.memory_saving_option), "does not apply to the dataset quadratic; remove this key"
 

@@ -19,7 +19,10 @@ def check_node_count(data: Any, engine: Any) -> ProblemIterator:
 
 @register_check("engine.hosts")
 def check_host_count(data: Any, engine: Any) -> ProblemIterator:
-    """If `engine.nodes` is not set, reject more worker processes than the default number of client groups (nodes)."""
+    """Reject more worker processes (`engine.hosts`) than there are client groups (nodes) to run on them.
+
+    This check covers the case in which `engine.nodes` is not set and has its default value.
+    """
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
         text = (
@@ -39,7 +42,10 @@ def check_flower_gossip(engine: Any, strategy: Any) -> ProblemIterator:
 
 @register_check("engine.kind=flower")
 def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> ProblemIterator:
-    """Reject `memory.tier: disk` on Flower's engine, which keeps stored client updates in its `Context` objects."""
+    """Reject storing client updates on disk (`memory.tier: disk`) when running on Flower's simulation engine.
+
+    That engine keeps the stored updates in Flower's `Context` objects.
+    """
     if memory.tier == "disk":
         yield (
             ("memory", "tier"),
@@ -99,7 +105,10 @@ def check_duplicate_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> P
 
 @register_check("client.carry_batches")
 def check_flower_strategy_carry_batches(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
-    """Reject `client.carry_batches` with Flower's built-in strategies, whose clients keep no state between rounds."""
+    """Reject `client.carry_batches` (continuing a client's mini-batch order across rounds) with Flower's strategies.
+
+    The clients of Flower's built-in strategies keep no state between rounds.
+    """
     if strategy.name == "stock":
         yield ("client", "carry_batches"), "clients of a built-in Flower strategy keep no state; remove this key"
 

@@ -25,7 +25,10 @@ def check_lora_initialization(model: Any) -> ProblemIterator:
 
 @register_check("model.lora", for_each_strategy=True)
 def check_exact_lora_aggregation(model: Any, strategy: Any) -> ProblemIterator:
-    """Require linear aggregation for LoRA methods that add the aggregation error to the base weights."""
+    """Require a linear aggregation rule for LoRA methods that correct the error of averaging A and B separately.
+
+    These methods add that error to the weights of the base model.
+    """
     lora = find_lora(model)
     if lora is not None and lora.updates_base_weights and (reason := _explain_inexact_aggregation(strategy)):
         text = f"{lora.method} corrects the base weights so that the clients' models are aggregated exactly"
@@ -48,7 +51,7 @@ def _explain_inexact_aggregation(strategy: Any) -> str | None:
 
 @register_check("model.lora", for_each_strategy=True)
 def check_frozen_factor_strategy(model: Any, strategy: Any) -> ProblemIterator:
-    """Reject strategies that cannot keep one LoRA factor fixed for a round, as alternating methods require."""
+    """Reject strategies that do not work with alternating LoRA, which trains only matrix A or only B in each round."""
     lora, rule = find_lora(model), strategy.rule
     if lora is None or rule is None or lora.method_implementation.get_paused_factor(1) is None:
         return
@@ -74,7 +77,7 @@ def check_frozen_factor_training(model: Any, client: LocalTrainingConfig) -> Pro
 
 @register_check("model.lora", for_each_strategy=True)
 def check_private_factor(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
-    """Reject gossip and zeroth-order training for a LoRA method that keeps one factor on the clients."""
+    """Reject gossip and zeroth-order training if each client keeps one of the two LoRA matrices private."""
     lora = find_lora(model)
     if lora is None or lora.method_implementation.private_factor is None:
         return
@@ -83,4 +86,5 @@ def check_private_factor(model: Any, strategy: Any, client: LocalTrainingConfig)
     if strategy.name == "gossip":
         yield ("strategy",), f"model.lora.method: {text}, but gossip has no server; use another strategy or method"
     elif client.work.sends_scalars:
-        yield METHOD_KEY, f"{text}, but the scalars of {client.work.name} encode both factors; use another method"
+        conflict = f"zeroth-order training ({client.work.name}) updates both LoRA factors together"
+        yield METHOD_KEY, f"{text}, but {conflict}; use another method"

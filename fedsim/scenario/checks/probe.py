@@ -49,7 +49,7 @@ def walk_processes(config: Any) -> Iterator[Participation]:
 
 
 def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
-    """Return a reason if the probe cannot estimate the bias and variance of an aggregation rule, else None.
+    """Return a reason if the Monte Carlo probe cannot estimate an aggregation rule's bias and variance, else None.
 
     The probe collects only the clients' current and stored updates.
     """
@@ -94,7 +94,7 @@ def check_extra_probe_strategies(probe: Any) -> ProblemIterator:
             reason = "is not linear in the clients' updates, which probe.family requires; remove it from the list"
         elif rule.get_correction() is not None:
             reason = "uses a drift correction, which would change the clients' updates"
-        elif _requests_dot_products(rule):
+        elif _rule_needs_update_dot_products(rule):
             reason = (
                 "adapts to the clients' updates, which strategies in probe.family do not receive; probe it in its "
                 "own run"
@@ -108,7 +108,7 @@ def _build_dummy_population(rule: Rule) -> Population:
     return Population(ones.astype(np.int64), ones / len(ones), ones)
 
 
-def _requests_dot_products(rule: Rule) -> bool:
+def _rule_needs_update_dot_products(rule: Rule) -> bool:
     try:
         state = rule.start(np.zeros(0, np.float32), _build_dummy_population(rule))
     except FedsimError:  # This separate error is reported when the run is assembled.

@@ -72,21 +72,25 @@ class ParsedSearch:
 
     @property
     def range_keys(self) -> dict[str, tuple[Any, ...]]:
-        """The hyperparameters that are searched over a continuous or integer range, each mapped to an empty tuple."""
+        """The dotted scenario keys that a hyperparameter search samples from a numeric range instead of a list.
+
+        Each key maps to an empty tuple, because it has no listed values.
+        """
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 
 
 def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[MappingNode, ParsedSearch | None]:
-    """Separate a hyperparameter search from a parsed scenario.
+    """Separate the hyperparameter search from the `sweep:` section of a parsed scenario.
 
-    Return the scenario with only the lists left under `sweep:`, and the search (None if it is absent or invalid).
+    Return the scenario, whose `sweep:` then holds only lists of values, and the search (None if it is absent or
+    invalid).
     """
     sweep_entry = tree.entries.get("sweep")
     if sweep_entry is None or not isinstance(sweep_entry.node, MappingNode):
         return tree, None
     known, entries = get_config_keys(SearchOptions), sweep_entry.node.entries
     if "search" not in entries:
-        return _reject_search_options(tree, sweep_entry, report), None
+        return _reject_options_without_search(tree, sweep_entry, report), None
     option_keys = MappingNode({key: entry for key, entry in entries.items() if key in known}, sweep_entry.node.location)
     options = validate_config(option_keys, SearchOptions, ("sweep",), sweep_entry.key_location, report, {})
     search_space: dict[str, Any] = {}
@@ -111,7 +115,7 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
             ("sweep",),
             "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}",
         )
-    rest = _replace_sweep(tree, sweep_entry, lists)
+    rest = _replace_sweep_section(tree, sweep_entry, lists)
     if options is INVALID or INVALID in search_space.values():
         return rest, None
     seeds = search_space.pop("seed", None)
@@ -125,8 +129,13 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
     return rest, ParsedSearch(options, search_space, seeds, tuple(values_to_validate))
 
 
-def _reject_search_options(tree: MappingNode, sweep_entry: MappingEntry, report: ValidationContext) -> MappingNode:
-    """Report and remove the search options and ranges in a `sweep:` that has no `search` key."""
+def _reject_options_without_search(
+    tree: MappingNode, sweep_entry: MappingEntry, report: ValidationContext
+) -> MappingNode:
+    """Report an error for each hyperparameter search option or range in a `sweep:` that has no `search` key.
+
+    The reported entries are removed from the scenario.
+    """
     assert isinstance(sweep_entry.node, MappingNode), "checked by the caller"
     known = {*get_config_keys(SearchOptions)}
     misplaced = {
@@ -141,10 +150,12 @@ def _reject_search_options(tree: MappingNode, sweep_entry: MappingEntry, report:
             "is valid only in a hyperparameter search; add `search: tpe` or `search: random`",
         )
     grid = {key: entry for key, entry in sweep_entry.node.entries.items() if key not in misplaced}
-    return _replace_sweep(tree, sweep_entry, grid) if misplaced else tree
+    return _replace_sweep_section(tree, sweep_entry, grid) if misplaced else tree
 
 
-def _replace_sweep(tree: MappingNode, sweep_entry: MappingEntry, lists: Mapping[str, MappingEntry]) -> MappingNode:
+def _replace_sweep_section(
+    tree: MappingNode, sweep_entry: MappingEntry, lists: Mapping[str, MappingEntry]
+) -> MappingNode:
     entries = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
     grid = (
         {"sweep": MappingEntry(sweep_entry.key_location, MappingNode(lists, sweep_entry.node.location))}

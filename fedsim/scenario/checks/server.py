@@ -20,21 +20,27 @@ ALL_ROUNDS = 10**9
 
 @register_check(BUFFERED_TRIGGER)
 def check_server_fits_population(data: Any, server: Any, folder: str) -> ProblemIterator:
-    """Check an asynchronous server's concurrency and listed arrivals against the number of clients."""
+    """Check that an asynchronous server's settings need no more clients than exist.
+
+    This covers the number of clients that train concurrently, and the client IDs in `server.arrivals`.
+    """
     if data.num_clients is not None:
         yield from run_config_check("server", server, EnvironmentInfo(0, data.num_clients, folder=folder))
 
 
 @register_check(BUFFERED_TRIGGER)
 def check_arrivals_cover_rounds(server: Any, rounds: int) -> ProblemIterator:
-    """Check that `server.arrivals` lists at least as many server steps as the scenario has rounds."""
+    """Check that an asynchronous server's fixed schedule (`server.arrivals`) has a step for each round of the run."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
 
 
 @register_check(BUFFERED_TRIGGER)
 def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Faults | None) -> ProblemIterator:
-    """Reject over-selection with an asynchronous server, and injected faults that lose every update."""
+    """Reject two settings that an asynchronous server cannot use.
+
+    These are inviting extra clients (`devices.invite`), and injected faults that lose every client update.
+    """
     if devices is not None and devices.invite > 1:
         yield (
             ("devices", "invite"),

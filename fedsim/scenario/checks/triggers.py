@@ -27,7 +27,7 @@ F = TypeVar("F", bound=Callable[..., ProblemIterator])
 
 @dataclass(frozen=True)
 class CheckTrigger:
-    """A condition on a scenario's settings under which a check runs.
+    """A condition on a scenario's settings that decides whether a validation check runs.
 
     It matches a section that is present, a key with a non-empty and non-default value, or a key that equals `value`.
     """
@@ -41,10 +41,10 @@ class CheckTrigger:
 
 @dataclass(frozen=True)
 class RegisteredCheck:
-    """A function that validates a scenario, with the triggers that activate it and the sections that it needs.
+    """A function that validates a scenario, with the settings that activate it and the sections that it reads.
 
-    It runs if a trigger matches and all needed sections are valid. With `for_each_strategy`, it also runs for each
-    strategy under `compare:`.
+    It runs if the scenario uses one of these settings and all of these sections are valid. With `for_each_strategy`, it
+    also runs for each strategy under `compare:`.
     """
 
     function: Callable[..., ProblemIterator]
@@ -54,7 +54,7 @@ class RegisteredCheck:
 
 
 def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[[F], F]:
-    """Return a decorator that registers a scenario check, which runs if any of the triggers matches.
+    """Return a decorator that registers a function to validate scenarios that use certain settings (the triggers).
 
     A trigger has the form `section`, `section.key`, `section.key=value` or `section.method()`. A method is called only
     on concrete classes, not on the base classes in `fedsim.core.contracts`. With `for_each_strategy`, the check also
@@ -63,14 +63,14 @@ def register_check(*triggers: str, for_each_strategy: bool = False) -> Callable[
 
     def register(check: F) -> F:
         check.__dict__["check"] = RegisteredCheck(
-            check, tuple(signature(check).parameters), tuple(map(_parse_trigger, triggers)), for_each_strategy
+            check, tuple(signature(check).parameters), tuple(map(_parse_check_trigger, triggers)), for_each_strategy
         )
         return check
 
     return register
 
 
-def _parse_trigger(text: str) -> CheckTrigger:
+def _parse_check_trigger(text: str) -> CheckTrigger:
     key, _, value = text.partition("=")
     section, _, inner = key.partition(".")
     return CheckTrigger(section, inner.removesuffix("()"), value, inner.endswith("()"))

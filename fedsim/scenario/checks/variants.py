@@ -56,11 +56,11 @@ class RawVariant:
     @property
     def overridden_keys(self) -> tuple[str, ...]:
         """The dotted scenario keys that this entry of `compare:` overrides, except the name of its strategy."""
-        keys = (key for key, _ in _iterate_leaves(self.overrides))
+        keys = (key for key, _ in _iterate_dotted_key_values(self.overrides))
         return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
     def to_compare_key(self, key: str) -> str:
-        """Return the key under which this `compare:` entry overrides a scenario key, for use in error messages."""
+        """Convert a scenario key, such as `client.lr`, to its path in this `compare:` entry, for error messages."""
         relative_key = key.removeprefix("strategy").removeprefix(".") if self.is_named_after_strategy else key
         return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 
@@ -70,8 +70,8 @@ def extract_variants(
 ) -> tuple[MappingNode, tuple[RawVariant, ...], tuple[int, ...]]:
     """Split the entries of `compare:` into plain strategies and variants, which override other scenario keys.
 
-    Return the tree without the variants, the variants, and the original indices of the remaining strategies. `sections`
-    are the keys of a scenario.
+    Return the parsed scenario without the variants, the variants, and the original indices of the remaining strategies.
+    `sections` are the top-level keys of a scenario.
     """
     listed = tree.entries.get("compare")
     if listed is None or not isinstance(listed.node, ListNode):
@@ -84,12 +84,14 @@ def extract_variants(
     variants: list[RawVariant] = []
     for position, node in enumerate(listed.node.items):
         options = _find_strategy_options(node, strategies, report.folder)
-        if not isinstance(node, MappingNode) or not _is_variant(node, options, strategies, sections):
+        if not isinstance(node, MappingNode) or not _compare_entry_overrides_scenario(
+            node, options, strategies, sections
+        ):
             plain_strategies[position] = node
             continue
-        variant = _parse_variant(position, node, options, sections, report)
+        variant = _parse_compare_entry(position, node, options, sections, report)
         if variant is not None and options is None and not STRATEGY_KEYS & {*node.entries}:
-            _reject_misleading_name(variant, str(own_strategy), strategies, report)
+            _reject_misleading_strategy_name(variant, str(own_strategy), strategies, report)
         variants += [] if variant is None else [variant]
     if len(plain_strategies) == len(listed.node.items):
         return tree, (), tuple(plain_strategies)
@@ -109,7 +111,7 @@ def extract_variants(
 
 
 def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -> Mapping[str, ConfigKey] | None:
-    """Return the options of the strategy that a `compare:` entry is named after, or None if there is none."""
+    """Return the options that a strategy accepts, if a `compare:` entry has that strategy's name, else None."""
     name_entry = node.entries.get("name") if isinstance(node, MappingNode) else None
     name = name_entry.node.value if name_entry is not None and isinstance(name_entry.node, ScalarNode) else None
     chosen = strategies.choose_class({"name": name}, folder) if name is not None else None
@@ -127,7 +129,7 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
     return {} if looks_like_plugin and strategies.is_plugin_name(name) else None
 
 
-def _is_variant(
+def _compare_entry_overrides_scenario(
     node: MappingNode,
     options: Mapping[str, ConfigKey] | None,
     strategies: AllowedValues,
@@ -143,7 +145,7 @@ def _get_section_name(key: str) -> str:
     return key.partition(".")[0]
 
 
-def _parse_variant(
+def _parse_compare_entry(
     position: int,
     node: MappingNode,
     options: Mapping[str, ConfigKey] | None,
@@ -178,7 +180,9 @@ def _parse_variant(
     name = to_plain_value(name_entry.node)
     if named_after_strategy:  # A Python object is labeled with its reference.
         overrides = {key: entry.node for key, entry in node.entries.items() if key != "name"}
-        name = _format_label(str(strategy_keys["name"].default if "name" in strategy_keys else name), overrides)
+        name = _format_compare_entry_label(
+            str(strategy_keys["name"].default if "name" in strategy_keys else name), overrides
+        )
     if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME_LENGTH:
         report.add_problem(
             name_entry.node.location,
@@ -193,7 +197,7 @@ def _parse_variant(
     return RawVariant(position, name, node.location, nodes, named_after_strategy) if valid else None
 
 
-def _reject_misleading_name(
+def _reject_misleading_strategy_name(
     variant: RawVariant, actual: str, strategies: AllowedValues, report: ValidationContext
 ) -> None:
     """Report an error if a `compare:` entry is named like one strategy but would run another."""
@@ -205,16 +209,18 @@ def _reject_misleading_name(
         report.add_problem(variant.location, ("compare", str(variant.position), "name"), text)
 
 
-def _format_label(name: str, options: Mapping[str, Node]) -> str:
-    """Return a label of the form `name:key=value:...`, as on the command line."""
-    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_leaves(options))])[:MAX_NAME_LENGTH]
+def _format_compare_entry_label(name: str, options: Mapping[str, Node]) -> str:
+    """Return the label of a compared strategy with its options, as `name:key=value:...` on the command line."""
+    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_dotted_key_values(options))])[:MAX_NAME_LENGTH]
 
 
-def _iterate_leaves(values: Mapping[str, Node], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _iterate_dotted_key_values(values: Mapping[str, Node], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (dotted key, value as text) for each innermost value of nested mappings."""
     for key, node in values.items():
         if isinstance(node, MappingNode) and node.entries:
-            yield from _iterate_leaves({name: entry.node for name, entry in node.entries.items()}, f"{prefix}{key}.")
+            yield from _iterate_dotted_key_values(
+                {name: entry.node for name, entry in node.entries.items()}, f"{prefix}{key}."
+            )
         else:
             value = to_plain_value(node)
             yield f"{prefix}{key}", value if isinstance(value, str) else format_value(value)

@@ -71,10 +71,10 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
                 "lower it, or evaluate more often",
             )
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
-    yield from _find_server_mismatches(scenario)
+    yield from _find_sync_async_mismatches(scenario)
 
 
-def _find_server_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _find_sync_async_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, warning) for settings that act unexpectedly with a synchronous or an asynchronous server."""
     server, rule = scenario.buffered_server, scenario.strategy.rule
     trace_s = getattr(scenario.participation, "round_s", None)
@@ -109,7 +109,7 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
         yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
 
 
-def _has_character_tokens(data: object) -> bool:
+def _dataset_uses_character_tokens(data: object) -> bool:
     """Return whether a text dataset uses one token ID per character."""
     return not data.is_token_id_file if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
 
@@ -151,7 +151,7 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     if isinstance(scenario.data, Table):
         in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
         notices += [(("data", key), text) for key, text in in_table]
-    if scenario.model.name == "huggingface" and _has_character_tokens(scenario.data):
+    if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
         notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))
     if empty_run is not None:

@@ -8,14 +8,17 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.scenario.sections import MemoryOptions
 
 
-def _keeps_own_models(strategy: Any) -> bool:
+def _strategy_has_per_client_models(strategy: Any) -> bool:
     return strategy.rule is not None and strategy.rule.has_client_models
 
 
 @register_check("memory.dtype", for_each_strategy=True)
 def check_client_model_dtype(strategy: Any, memory: MemoryOptions) -> ProblemIterator:
-    """Require `memory.dtype: float32` if clients store their own models, which would lose precision in every round."""
-    if _keeps_own_models(strategy):
+    """Require `memory.dtype: float32` if a strategy stores one model per client.
+
+    In a smaller data type, these models would lose precision in every round.
+    """
+    if _strategy_has_per_client_models(strategy):
         yield ("memory", "dtype"), f"{strategy.name} stores the clients' models and needs float32, got {memory.dtype}"
 
 
@@ -25,6 +28,6 @@ def check_client_model_compression(strategy: Any, uplink: Any) -> ProblemIterato
 
     The server does not have the models that these clients started from, so it could not decode their updates.
     """
-    if _keeps_own_models(strategy) and strategy.rule.trains_offline:
+    if _strategy_has_per_client_models(strategy) and strategy.rule.trains_offline:
         text = f"compresses updates, but in {strategy.name} clients send models that they trained while unavailable"
         yield ("uplink",), f"{text}; remove this section"

@@ -13,9 +13,10 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 def check_inner_rules(
     sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], ProblemIterator]
 ) -> ProblemIterator:
-    """Check the aggregation rule inside each clustered strategy as if it were the scenario's strategy.
+    """Validate the aggregation rule that clustered federated learning uses within each cluster of clients.
 
-    Checks that need the model or the probe are skipped, because they apply to the outer strategy.
+    The rule is checked as if it were the scenario's strategy. Checks that need the model or the probe are skipped,
+    because they apply to the clustered strategy as a whole.
     """
     others = {name: section for name, section in sections.items() if name not in ("model", "probe", "compare")}
     paths = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]
@@ -25,7 +26,7 @@ def check_inner_rules(
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
-def _is_clustered(strategy: Any) -> bool:
+def _is_clustered_strategy(strategy: Any) -> bool:
     # An inline isinstance would narrow the type to the base class, which has no `name`.
     return isinstance(strategy, ClusterRule)
 
@@ -33,7 +34,7 @@ def _is_clustered(strategy: Any) -> bool:
 @register_check("engine.kind=flower")
 def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
-    if _is_clustered(strategy):
+    if _is_clustered_strategy(strategy):
         text = f"{strategy.name} must query the clients before each round, which Flower's engine does not support"
         yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
@@ -41,7 +42,7 @@ def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
 @register_check("client.app")
 def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a Flower app if clients are assigned to clusters by training loss; fedsim cannot access the app's data."""
-    if _is_clustered(strategy) and strategy.num_initial_models > 1:
+    if _is_clustered_strategy(strategy) and strategy.num_initial_models > 1:
         yield (
             ("client", "app"),
             f"a Flower app reads its own examples, but {strategy.name} needs access to each client's data",
@@ -51,13 +52,13 @@ def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIte
 @register_check("model.has_per_node_init")
 def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterator:
     """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
-    if strategy.name != "gossip" and not _is_clustered(strategy):
+    if strategy.name != "gossip" and not _is_clustered_strategy(strategy):
         yield (
             ("model", "init"),
             "lists several initial models, which only gossip and clustered strategies support; "
             f"for {strategy.name}, give one list of numbers",
         )
-    elif _is_clustered(strategy) and len(model.initial_points) != strategy.num_initial_models:
+    elif _is_clustered_strategy(strategy) and len(model.initial_points) != strategy.num_initial_models:
         text = f"takes one starting point for each of its models ({strategy.num_initial_models})"
         yield ("model", "init"), f"{strategy.name} {text}, got {len(model.initial_points)}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.initial_points) != data.num_clients:

@@ -57,7 +57,10 @@ def check_full_participation(
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_plain_average(strategy: Any) -> ProblemIterator:
-    """Reject server options that deviate from plain averaging, if a client drift correction depends on it."""
+    """Require plain averaging on the server if the client drift correction assumes it.
+
+    Server options that make the new global model differ from the average of the client models are rejected.
+    """
     correction = _get_full_participation_correction(strategy)
     if correction is None:
         return
@@ -65,7 +68,7 @@ def check_plain_average(strategy: Any) -> ProblemIterator:
     for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
-    if not _matches_fedavg(strategy, correction):
+    if not _rule_gives_same_model_as_fedavg(strategy, correction):
         text = f"cannot be used with {strategy.name}, which does not take a plain average"
         yield ("strategy", "correction"), f"{text}: {correction.full_participation_reason}; use fedavg"
 
@@ -76,7 +79,7 @@ def _get_full_participation_correction(strategy: Any) -> Any:
     return None if correction is None or correction.full_participation_reason is None else correction
 
 
-def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
+def _rule_gives_same_model_as_fedavg(rule: Rule, correction: Correction) -> bool:
     """Return whether an aggregation rule gives the same model as FedAvg if all clients take part.
 
     Both are run with the given client drift correction on a small quadratic problem.

@@ -92,13 +92,13 @@ def find_unmet_privacy_assumptions(
     strategy: Any, participation: Any, client: LocalTrainingConfig, model: Any
 ) -> Iterator[str]:
     """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
-    yield from _check_sampling(strategy, participation)
+    yield from _check_client_sampling_for_privacy(strategy, participation)
     if getattr(model, "buffers", None) == "local":
         yield (
             "cannot be combined with model.buffers: local, because the global model would hold the clients' buffers "
             "(such as BatchNorm statistics) without clipping or noise; use buffers: frozen"
         )
-    if type(participation) is Uniform and (key := _find_client_state_key(client)):
+    if type(participation) is Uniform and (key := _find_stateful_client_option(client)):
         # With a fixed cohort size, one client's participation displaces another's. A client that remembers its
         # rounds can therefore reveal earlier samples, and amplification needs them secret. Under Poisson sampling
         # the other clients' draws are independent, and the bound holds for each history of the protected client.
@@ -108,7 +108,7 @@ def find_unmet_privacy_assumptions(
         )
 
 
-def _find_client_state_key(client: LocalTrainingConfig) -> str | None:
+def _find_stateful_client_option(client: LocalTrainingConfig) -> str | None:
     """Return the key under `client:` that lets clients keep state between rounds, or None."""
     if client.carry_batches:
         return "carry_batches"
@@ -117,7 +117,7 @@ def _find_client_state_key(client: LocalTrainingConfig) -> str | None:
     return "work" if isinstance(client.work, PluginConfig) else None
 
 
-def _check_sampling(strategy: Any, participation: Any) -> Iterator[str]:
+def _check_client_sampling_for_privacy(strategy: Any, participation: Any) -> Iterator[str]:
     supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
     by_participants = strategy.normalise == "participants"
     kind = type(participation)  # Subclasses do not count, because they can sample in any way.
