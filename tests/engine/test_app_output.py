@@ -157,7 +157,7 @@ def test_app_package_may_have_any_name(package: str, hosts: str, tmp_path: Path)
         ("mod=1 other=2", r"mod: .*'mode'\?"),
         ("mode", "mode: .*key=value"),
         ("mode=some text", "text: .*key=value"),
-        ("no.toml", r"no\.toml: "),
+        ("no.toml", r".*no\.toml: "),
     ],
 )
 def test_invalid_run_config_exits_with_code_2(given: str, expected: str, tmp_path: Path) -> None:
