@@ -113,7 +113,7 @@ class Batches:
         return np.argsort(-self.batch_sizes.steps, kind="stable")  # A stable sort keeps the order reproducible.
 
     def select_clients(self, order: Integers) -> Batches:
-        """Return the same mini-batches with the clients rearranged by the indices in `order`."""
+        """Return a round's mini-batches with the clients selected and reordered by the indices in `order`."""
         batch_sizes = (
             self.batch_sizes if self.batch_sizes.is_uniform else BatchSizes.from_sizes(self.batch_sizes.sizes[order])
         )
@@ -161,12 +161,12 @@ def draw_batches(
     if not work.carry_batches and (counts == counts[0]).all():
         return _draw_equal_sized_batches(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if completed_rounds is None else completed_rounds
-    starts, sizes, offsets, first = _cut_into_batches(
+    starts, sizes, offsets, first = _cut_examples_into_batches(
         work, counts, carried if work.carry_batches else np.zeros_like(counts)
     )
     fits_one_batch = counts <= work.examples_per_step
     if fits_one_batch.all():
-        return Batches(offsets, BatchSizes.from_sizes(sizes), _get_first_round(round))
+        return Batches(offsets, BatchSizes.from_sizes(sizes), _get_round_of_first_client(round))
     key = (
         rng.derive_key(seed, "batches.carried") if work.carry_batches else rng.derive_round_keys(seed, "batches", round)
     )
@@ -176,10 +176,10 @@ def draw_batches(
     positions = sequences[starts[:, :, None] + offsets + sequence_starts[:, None, None]]  # (C, K, B)
     if fits_one_batch.any():
         positions = np.where(fits_one_batch[:, None, None], offsets, positions)  # These clients are not shuffled.
-    return Batches(positions, BatchSizes.from_sizes(sizes), _get_first_round(round))
+    return Batches(positions, BatchSizes.from_sizes(sizes), _get_round_of_first_client(round))
 
 
-def _get_first_round(round: int | Integers) -> int:
+def _get_round_of_first_client(round: int | Integers) -> int:
     return int(round[0]) if isinstance(round, np.ndarray) else round
 
 
@@ -191,11 +191,13 @@ def _draw_equal_sized_batches(
     indices, batch_sizes, length = _plan_client_batches(work, count)
     # A batch that holds all examples needs no shuffling.
     if count <= work.examples_per_step:
-        return Batches(np.broadcast_to(indices, (len(clients), *indices.shape)), batch_sizes, _get_first_round(round))
+        return Batches(
+            np.broadcast_to(indices, (len(clients), *indices.shape)), batch_sizes, _get_round_of_first_client(round)
+        )
     key = rng.derive_round_keys(seed, "batches", round)
     epochs = [rng.draw_permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     sequences = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
-    return Batches(sequences.take(indices, axis=1), batch_sizes, _get_first_round(round))
+    return Batches(sequences.take(indices, axis=1), batch_sizes, _get_round_of_first_client(round))
 
 
 @lru_cache(maxsize=64)
@@ -204,7 +206,7 @@ def _plan_client_batches(work: LocalTrainingConfig, count: int) -> tuple[Integer
 
     Return the indices (steps, batch), the size of each batch, and the required length of the sequence.
     """
-    starts, sizes, offsets, _ = _cut_into_batches(work, np.array([count]), np.array([0]))
+    starts, sizes, offsets, _ = _cut_examples_into_batches(work, np.array([count]), np.array([0]))
     indices = offsets[0] if count <= work.examples_per_step else starts[0, :, None] + offsets[0]
     return indices, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
 
@@ -215,10 +217,10 @@ def _count_usable_examples(work: LocalTrainingConfig, counts: Integers) -> Integ
     return counts // full * full if work.drop_last else counts
 
 
-def _cut_into_batches(
+def _cut_examples_into_batches(
     work: LocalTrainingConfig, counts: Integers, completed_rounds: Integers
 ) -> tuple[Integers, Integers, Integers, Integers]:
-    """Cut each client's sequence of examples (shuffled, and repeated as needed) into mini-batches.
+    """Compute where each mini-batch lies in a client's shuffled examples, which are repeated for as long as needed.
 
     Returns
     -------

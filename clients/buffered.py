@@ -43,33 +43,39 @@ ROUNDS_PER_REPEAT = 2**32
 """The offset added to the round number in a repeated job's random seed. No run has this many rounds."""
 
 
-class _BufferedStateStore(ClientStateStore):
-    """Stores the clients' custom training states in asynchronous training, where a client may train twice per step.
+class _AsyncClientStateStore(ClientStateStore):
+    """Stores the state that custom training code keeps for each client, in asynchronous training.
 
-    A later training pass sees what the earlier passes of the same server step wrote.
+    A client may train several times in one server step (one update of the global model). Each of these jobs sees the
+    state that the previous one wrote.
     """
 
     def begin_server_step(self, step: int) -> None:
-        """Start an asynchronous server step by committing the client states that earlier steps wrote.
+        """Start a server step (one asynchronous model update), and make the client states of earlier steps permanent.
 
-        If this step was attempted before, the writes of that attempt are discarded.
+        If this step is a retry, the client states that the earlier attempt wrote are discarded.
         """
         super().begin_round(step)
 
     def begin_round(self, round: int) -> Mapping[int, bytes]:
-        """Return each client's latest state, including the uncommitted writes of the current server step."""
+        """Return the newest state of each client, for the next group of asynchronous training jobs.
+
+        A client may train several times before the server next updates the model. The result therefore includes states
+        that were written since the last server update and are not yet permanent.
+        """
         return ChainMap(self._pending, self._committed)
 
 
 class BufferedNode(Node):
-    """A group of clients (a node) in buffered asynchronous training. Each task it receives is one server step.
+    """A group of clients (a node) in buffered asynchronous training, as in FedBuff.
 
-    It takes the same arguments as `Node`.
+    For each update of the global model, the server sends one task. The node trains the clients whose updates arrive at
+    that time. It takes the same arguments as `Node`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.states = None if self.states is None else _BufferedStateStore()
+        self.states = None if self.states is None else _AsyncClientStateStore()
         reads_client_state = (
             self.hook_runner.has_hooks
             or self.states is not None
@@ -98,22 +104,27 @@ class BufferedNode(Node):
         )
 
     def begin_task(self, task: Task) -> StartedTask:
-        """Accept the task of one asynchronous server step. The training itself happens in `finish_task`."""
+        """Accept the server's request for the client updates of one asynchronous step.
+
+        The clients train later, in `finish_task`.
+        """
         if task.buffered is None:
             return super().begin_task(task)
         return StartedTask(self, task, ValidatingTrainer(self.trainer, None, task.params, _NO_CLIENTS, task.round), 0.0)
 
     def finish_task(self, started: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
-        """Train the jobs of one asynchronous server step, and return the requested sums of the updates that arrive."""
+        """Train the asynchronous clients whose updates reach the server in this step, and return the updates' sums."""
         began, task, work = perf_counter(), started.task, started.task.buffered
         assert work is not None, "a buffered server sends buffered work"
         self._step = task.round
-        super()._begin_round_in_stores(task.round)
-        if isinstance(self.states, _BufferedStateStore):
+        super()._begin_round_in_state_stores(task.round)
+        if isinstance(self.states, _AsyncClientStateStore):
             self.states.begin_server_step(task.round)
-        failed = self._train_early_jobs(work, task.crashed)
+        failed = self._train_jobs_ahead_of_arrival(work, task.crashed)
         reply = Reply(self.index, task.round, _NO_CLIENTS, {}, seconds={"train": perf_counter() - began})
-        groups = _group_jobs(work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat)) or [[]]
+        groups = _group_jobs_for_batched_training(
+            work.arrivals, lambda job: job.slot >= 0 or (job.version, job.repeat)
+        ) or [[]]
         for positions in groups:
             jobs = [work.arrivals[position] for position in positions]
             part = self._select_arriving_updates(
@@ -122,14 +133,14 @@ class BufferedNode(Node):
             part = replace(part, crashed=(*part.crashed, *(failed[job.number] for job in jobs if job.number in failed)))
             part_reply = self._sum_arriving_updates(part, jobs, work)
             delivered = set(part_reply.clients.tolist())
-            reply = _merge_replies(
+            reply = _merge_partial_replies(
                 reply, replace(part_reply, jobs=tuple(job.number for job in jobs if job.client in delivered))
             )
         postponed = tuple(sorted(failed.keys() - {job.number for job in work.arrivals}))
         return replace(reply, postponed=postponed, seconds={**reply.seconds, "node": perf_counter() - began})
 
     def train_single_client(self, task: Task, client: int) -> None:
-        """Train the jobs of one client and discard the results, to find out whether they crash the worker process."""
+        """Run one asynchronous client's training and discard the results, to find out whether it crashes the worker."""
         work = task.buffered
         assert work is not None, "a buffered server sends buffered work"
         for job in work.early_jobs:
@@ -140,15 +151,18 @@ class BufferedNode(Node):
         for position, job in enumerate(work.arrivals):
             if job.client == client and job.slot < 0:
                 part = self._select_arriving_updates(task, np.array([position]), _NO_CLIENTS, last=False)
-                super().train_single_client(_build_task_for_version(part, job, work), client)
+                super().train_single_client(_build_task_for_model_version(part, job, work), client)
 
-    def _begin_round_in_stores(self, round: int) -> None:
-        """Do nothing, because `finish_task` starts the write transaction once for the whole server step."""
+    def _begin_round_in_state_stores(self, round: int) -> None:
+        """Do nothing: in asynchronous training, the stores of client state advance per server update, not per round.
 
-    def _get_sending_round(self, task: Task) -> int:
+        `finish_task` advances them once, before it trains any of the clients.
+        """
+
+    def _get_update_arrival_round(self, task: Task) -> int:
         return self._step
 
-    def _train_early_jobs(self, work: BufferedWork, crashed: Sequence[Failure]) -> dict[int, Failure]:
+    def _train_jobs_ahead_of_arrival(self, work: BufferedWork, crashed: Sequence[Failure]) -> dict[int, Failure]:
         """Train asynchronous clients before their updates are due at the server, and store the updates.
 
         Return the failures by job number.
@@ -163,7 +177,7 @@ class BufferedNode(Node):
                 self.trainer.can_mix_rounds_in_lane or (job.version, job.repeat),
             )
 
-        for positions in _group_jobs(work.early_jobs, classify):
+        for positions in _group_jobs_for_batched_training(work.early_jobs, classify):
             jobs = [work.early_jobs[position] for position in positions]
             clients, slots = np.array([job.client for job in jobs]), np.array([job.slot for job in jobs])
             for first in range(
@@ -177,22 +191,22 @@ class BufferedNode(Node):
                 delivery = ValidatingTrainer(
                     self.trainer,
                     None,
-                    self._gather_models(lane, work.models),
+                    self._gather_starting_models(lane, work.models),
                     lane_clients,
                     lane[0].version + 1,
                     timeout_s=self.timeout_s,
                     known_failures=[failure for failure in crashed if failure.client in lane_clients],
                     build_adjustments=partial(
-                        _add_seed_round_numbers, lane, partial(_convert_to_adjustments, instructions)
+                        _add_batch_seeds_to_adjustments, lane, partial(_build_training_adjustments, instructions)
                     ),
                 )
                 failures = delivery.run(
-                    partial(self._store_early_updates, delivery.params, lane_clients, slots[first:])
+                    partial(self._store_precomputed_updates, delivery.params, lane_clients, slots[first:])
                 ).failures
                 failed |= {jobs[int(clients.searchsorted(failure.client))].number: failure for failure in failures}
         return failed
 
-    def _gather_models(self, jobs: Sequence[JobAssignment], models: Mapping[int, Parameters]) -> Parameters:
+    def _gather_starting_models(self, jobs: Sequence[JobAssignment], models: Mapping[int, Parameters]) -> Parameters:
         """Return the starting models of some asynchronous training jobs, on the training device.
 
         The result is one vector if all jobs start from the same model version. Otherwise, it has one row per job.
@@ -201,7 +215,7 @@ class BufferedNode(Node):
             return self.device.move_array_cached("model", models[jobs[0].version])
         return self.device.move_array(np.stack([models[job.version] for job in jobs]))
 
-    def _store_early_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
+    def _store_precomputed_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
         positions = clients.searchsorted(lane.clients)
         slots_of_lane = slots[positions]
         if EARLY_MODELS in self.memories:
@@ -212,7 +226,7 @@ class BufferedNode(Node):
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
         self.memories[EARLY_STATISTICS].write(slots_of_lane, statistics.view(np.float32))
 
-    def _read_early_updates(self, clients: Ids, jobs: Sequence[JobAssignment]) -> Iterator[LaneResult]:
+    def _read_precomputed_updates(self, clients: Ids, jobs: Sequence[JobAssignment]) -> Iterator[LaneResult]:
         """Yield the stored updates of clients that trained before their updates were due at the server.
 
         The updates come in the same groups (lanes) as if the clients trained now.
@@ -228,7 +242,8 @@ class BufferedNode(Node):
     def store_last_trained_models(self, starts: Parameters, lane: LaneResult) -> None:
         """Store each client's newly trained model, so that `evaluate.last_seen` can evaluate it later.
 
-        For jobs that were trained early, the model comes from a stored copy, because its base version may be gone.
+        If an asynchronous client trained ahead of time, a saved copy of its model is used. The global model from which
+        it started may no longer exist.
         """
         if not self._arriving_slots or EARLY_MODELS not in self.memories:
             return super().store_last_trained_models(starts, lane)
@@ -236,7 +251,9 @@ class BufferedNode(Node):
         return self.memories[LAST_SEEN].write(lane.clients, self.memories[EARLY_MODELS].read(slots)[1])
 
     def _select_arriving_updates(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
-        """Return a task for a subset of the updates that arrive in one server step, with at most one per client.
+        """Return a smaller task that covers only some of the asynchronous client updates that reach the server now.
+
+        A client can deliver several updates in one server step, but each smaller task holds at most one per client.
 
         `positions` selects the updates. `delivered` holds the clients of the step's earlier subsets, and `last` says
         that no further subset follows.
@@ -267,22 +284,24 @@ class BufferedNode(Node):
         )
 
     def _sum_arriving_updates(self, part: Task, jobs: Sequence[JobAssignment], work: BufferedWork) -> Reply:
-        """Add a group of arriving updates to the requested sums, and return the reply for this group.
+        """Add some asynchronous client updates to the sums that the server requests, and return them as a reply.
 
-        Either all jobs of the group were trained early, or all of them train now from the same model version.
+        Either all of these updates were computed ahead of time, or all are computed now from the same global model.
         """
         stored = not jobs or jobs[0].slot >= 0
         self._arriving_slots = {job.client: job.slot for job in jobs if stored}
         if stored:
             part = replace(part, instructions=NO_INSTRUCTIONS, crashed=tuple(dict.fromkeys(part.crashed)))
-        started = self.begin_task(part if stored else _build_task_for_version(part, jobs[0], work))
+        started = self.begin_task(part if stored else _build_task_for_model_version(part, jobs[0], work))
         if (faults := self.faults) is not None:
             started.delivery.faults = lambda _, clients: faults(self._step, clients)
         if stored:
-            return super().finish_task(started, self._read_early_updates(started.delivery.remaining_clients, jobs))
+            return super().finish_task(
+                started, self._read_precomputed_updates(started.delivery.remaining_clients, jobs)
+            )
         if jobs[0].repeat:
             started.delivery.build_adjustments = partial(
-                _add_seed_round_numbers, jobs, started.delivery.build_adjustments
+                _add_batch_seeds_to_adjustments, jobs, started.delivery.build_adjustments
             )
         return super().finish_task(started)
 
@@ -290,7 +309,9 @@ class BufferedNode(Node):
 _NO_CLIENTS: Ids = np.zeros(0, np.int64)
 
 
-def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment], Hashable]) -> list[list[int]]:
+def _group_jobs_for_batched_training(
+    jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment], Hashable]
+) -> list[list[int]]:
     """Split asynchronous training jobs into groups that can train together, and return each group's job indices.
 
     No group contains a client twice, and `classify` returns the same value for all jobs of a group.
@@ -298,7 +319,7 @@ def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment
     Each client's first job comes in the first groups, its second job in later ones, and so on.
 
     >>> jobs = [JobAssignment(0, 7, 0), JobAssignment(1, 7, 1), JobAssignment(2, 8, 1), JobAssignment(3, 9, 0)]
-    >>> _group_jobs(jobs, lambda job: job.version)
+    >>> _group_jobs_for_batched_training(jobs, lambda job: job.version)
     [[0, 3], [2], [1]]
     """
     seen: Counter[int] = Counter()
@@ -309,29 +330,36 @@ def _group_jobs(jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment
     return [groups[key] for key in sorted(groups, key=lambda key: key[0])]
 
 
-def _build_task_for_version(part: Task, job: JobAssignment, work: BufferedWork) -> Task:
-    """Convert a group of asynchronous jobs to an ordinary task that trains from the model version they received."""
+def _build_task_for_model_version(part: Task, job: JobAssignment, work: BufferedWork) -> Task:
+    """Return an ordinary training task for asynchronous clients that all start from the same global model."""
     instructions = replace(
         work.instructions.get(job.version, NO_INSTRUCTIONS), per_client=part.instructions.per_client
     ).to_float32()
     return replace(part, round=job.version + 1, params=work.models[job.version], instructions=instructions)
 
 
-def _convert_to_adjustments(instructions: ClientInstructions, clients: Ids) -> TrainingAdjustments:
+def _build_training_adjustments(instructions: ClientInstructions, clients: Ids) -> TrainingAdjustments:
     return TrainingAdjustments(proximal_mu=instructions.proximal_mu, lr_factor=instructions.lr_factor)
 
 
-def _add_seed_round_numbers(
+def _add_batch_seeds_to_adjustments(
     jobs: Sequence[JobAssignment], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
-    """Return some clients' changes to local training, extended by the round number that seeds each one's batches."""
+    """Return the training adjustments of asynchronous clients, with the round number that seeds each one's batches.
+
+    Adjustments are a strategy's changes to local training, such as a proximal term. The round number follows from the
+    version of the global model that the client received.
+    """
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)
     return replace(NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), draw_rounds=draws)
 
 
-def _merge_replies(reply: Reply, part: Reply) -> Reply:
-    """Merge the reply for one group of arriving updates into the node's reply for the whole server step."""
+def _merge_partial_replies(reply: Reply, part: Reply) -> Reply:
+    """Combine two partial replies to the server by adding their update sums and joining their clients and failures.
+
+    In asynchronous training, a node builds its reply from several groups of client updates.
+    """
     return replace(
         reply,
         clients=np.concatenate([reply.clients, part.clients]),

@@ -30,9 +30,9 @@ _GROUP_BYTES = 1 << 22
 
 
 def select_client_test_data(data: ClientData) -> Any | None:
-    """Return the part of a dataset that holds each client's own test examples, or None if clients have no test split.
+    """Return the clients' own test sets from a federated dataset, or None if the clients have no test split.
 
-    The result has the same `num_examples` and `rows` as the training data.
+    Like the training data, the result provides the members `num_examples` and `rows`.
     """
     return getattr(data, "own_test", None)
 
@@ -141,7 +141,7 @@ def measure_client_models(
     measurements = []
     for client, model in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
         measurements += evaluator.evaluate_per_client(
-            model, _iterate_batches(evaluator, np.array([client])), check=False
+            model, _iterate_evaluation_batches(evaluator, np.array([client])), check=False
         ).results
     return measurements
 
@@ -159,7 +159,7 @@ def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
 
 
 def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> ChunkResults:
-    return evaluator.evaluate_per_client(params, _iterate_batches(evaluator, clients, chunks))
+    return evaluator.evaluate_per_client(params, _iterate_evaluation_batches(evaluator, clients, chunks))
 
 
 def _fine_tune_and_evaluate(
@@ -178,7 +178,9 @@ def _get_evaluation_data(evaluator: Evaluator) -> Any:
     return select_client_test_data(evaluator.data) or evaluator.data
 
 
-def _iterate_batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
+def _iterate_evaluation_batches(
+    evaluator: Evaluator, clients: Ids, chunks: range | None = None
+) -> Iterator[tuple[Examples, Ids]]:
     """Cut the clients' evaluation examples into batches, and yield each batch with the client ID of every example.
 
     `chunks` selects batches by number. None selects all.
@@ -209,7 +211,7 @@ def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
 
 
 def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int) -> LocalTrainingConfig:
-    """Return the settings for fine-tuning before evaluation: the run's local training for `epochs` epochs.
+    """Return the settings for fine-tuning on each client before evaluation: `epochs` epochs of local training.
 
     Update clipping and `carry_batches` are turned off.
     """

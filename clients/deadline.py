@@ -26,7 +26,7 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
     assert threading.current_thread() is threading.main_thread(), "only the main thread can be interrupted"
 
     def on_alarm(signum: int, frame: FrameType | None) -> None:
-        raise ClientTimeoutError(f"took longer than {seconds:g} s (client.timeout_s)")
+        raise ClientTimeoutError(f"local training took longer than {seconds:g} s (client.timeout_s)")
 
     previous_handler = signal.signal(signal.SIGALRM, on_alarm)
     # The timer repeats, because Python ignores exceptions raised in a destructor or a weak reference callback.

@@ -134,27 +134,27 @@ class ValidatingTrainer:
                 lanes = self.train_unchecked(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
-                    with enforce_deadline(self._compute_time_limit(len(group) - num_trained)):
+                    with enforce_deadline(self._compute_training_time_limit(len(group) - num_trained)):
                         lane = next(lanes, None)
                     if lane is None:
                         break
                     yield lane
                     num_trained += len(lane.clients)
             except Exception as error:
-                _raise_if_fatal(error)
+                _reraise_if_error_stops_run(error)
                 rest = group[num_trained:]  # The earlier lanes have been yielded.
                 # Custom training runs one client at a time, so the error belongs to the next client.
                 if self.custom_inputs is not None or len(rest) == 1:
-                    self._failures.append(_describe_failure(int(rest[0]), error))
+                    self._failures.append(_describe_client_failure(int(rest[0]), error))
                     pending = [rest[1:], *pending] if len(rest) > 1 else pending
                     continue
                 # A trial has no side effects, because all randomness is keyed.
-                healthy = [client for client in rest if self._try_training_alone(client)]
+                healthy = [client for client in rest if self._try_training_client_alone(client)]
                 retry = np.array(healthy, np.int64)
                 # If the clients only fail together, they train one at a time.
                 pending = [*([retry] if len(healthy) < len(rest) else np.split(rest, len(rest))), *pending]
 
-    def _compute_time_limit(self, num_remaining: int) -> float | None:
+    def _compute_training_time_limit(self, num_remaining: int) -> float | None:
         """Return the seconds that the next group of clients may take to train, or None without `client.timeout_s`."""
         if self.timeout_s is None:
             return None
@@ -162,15 +162,18 @@ class ValidatingTrainer:
             1, min(num_remaining, self.trainer.clients_per_call)
         )  # A lane gets the time of all its clients.
 
-    def _try_training_alone(self, client: int) -> bool:
-        """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
+    def _try_training_client_alone(self, client: int) -> bool:
+        """Train one client alone to find out whether it caused its group's failure. Return whether it succeeds.
+
+        If it fails, the failure is recorded.
+        """
         try:
             with enforce_deadline(self.timeout_s):
                 for _ in self.train_unchecked(np.array([client], np.int64)):
                     continue
         except Exception as error:
-            _raise_if_fatal(error)
-            self._failures.append(_describe_failure(client, error))
+            _reraise_if_error_stops_run(error)
+            self._failures.append(_describe_client_failure(client, error))
             return False
         return True
 
@@ -188,7 +191,7 @@ class ValidatingTrainer:
         )
 
     def _validate_updates(self, lane: LaneResult, nan_clients: Ids | None) -> LaneResult:
-        """Drop the client updates that have the wrong shape or are not finite, and add the others to the statistics."""
+        """Drop client updates that have the wrong shape or are not finite, and add the rest to the round's metrics."""
         deltas, size = lane.deltas, self.trainer.layout.size
         if deltas.shape != (len(lane.clients), size):
             text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
@@ -232,7 +235,7 @@ class ValidatingTrainer:
         return lane.select_clients(valid), squares[valid]
 
 
-def _raise_if_fatal(error: Exception) -> None:
+def _reraise_if_error_stops_run(error: Exception) -> None:
     """Re-raise a training error that must stop the whole run, such as the GPU running out of memory.
 
     Errors that are the fault of a single client are not raised.
@@ -243,7 +246,7 @@ def _raise_if_fatal(error: Exception) -> None:
         raise explained from error
 
 
-def _describe_failure(client: int, error: Exception) -> Failure:
+def _describe_client_failure(client: int, error: Exception) -> Failure:
     """Convert a client's exception to a `Failure`, whose text gives the line in the user's code and the traceback."""
     if isinstance(error, ClientTimeoutError):
         return Failure(int(client), "timeout", str(error))

@@ -47,7 +47,7 @@ def as_tensor(array: Array) -> Tensor:
 
 
 def get_gpu_tensor(array: object) -> Tensor | None:
-    """Return the tensor of a `DeviceArray`, and None for anything else."""
+    """Return the PyTorch tensor inside a NumPy-like GPU array (`DeviceArray`), or None for any other value."""
     return array.tensor if isinstance(array, DeviceArray) else None
 
 
@@ -178,12 +178,12 @@ class DeviceArray(NDArrayOperatorsMixin):
         return f"DeviceArray({self.tensor!r})"
 
     def __getitem__(self, key: Any) -> DeviceArray:
-        return DeviceArray(self.tensor[self._convert_index(key)])
+        return DeviceArray(self.tensor[self._convert_numpy_index_to_torch(key)])
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # Kernels allocate in inference mode, and only in that mode can their tensors be modified.
         with torch.inference_mode():
-            self.tensor[self._convert_index(key)] = self.convert_operand(value, self.dtype)
+            self.tensor[self._convert_numpy_index_to_torch(key)] = self.convert_operand(value, self.dtype)
 
     def __array__(self, dtype: npt.DTypeLike | None = None, copy: bool | None = None) -> Array:
         return np.asarray(self.tensor.cpu().numpy(), dtype)
@@ -222,7 +222,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         return DeviceArray(result) if isinstance(result, Tensor) else result
 
     def convert_operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
-        """Return an array or a number as a tensor of `dtype` on this array's device."""
+        """Convert the other operand of an arithmetic operation to a tensor of `dtype` on the same GPU as this array."""
         torch_dtype, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
         if isinstance(value, DeviceArray):
             return value.tensor if value.tensor.dtype == torch_dtype else value.tensor.to(torch_dtype)
@@ -231,11 +231,11 @@ class DeviceArray(NDArrayOperatorsMixin):
             return torch.full((), array.astype(dtype).item(), dtype=torch_dtype, device=device)
         return upload_to_gpu(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(torch_dtype)
 
-    def _convert_index(self, key: Any) -> Any:
+    def _convert_numpy_index_to_torch(self, key: Any) -> Any:
         if isinstance(key, int | slice):
             return key
         if isinstance(key, tuple):
-            return tuple(map(self._convert_index, key))
+            return tuple(map(self._convert_numpy_index_to_torch, key))
         if isinstance(key, DeviceArray):
             return key.tensor
         if isinstance(key, np.integer):
@@ -305,51 +305,53 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 # A function returns NotImplemented for arguments that it does not support.
 
 
-def _promote_operands(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
+def _promote_to_common_dtype(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
     dtype = np.result_type(*(value if type(value) in (int, float) else _get_operand_dtype(value) for value in values))
     return [like.convert_operand(value, dtype) for value in values]
 
 
-def _where(like: DeviceArray, condition: Any, *choices: Any) -> Any:
+def _compute_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) -> Any:
     return (
-        torch.where(like.convert_operand(condition, np.bool_), *_promote_operands(like, choices))
+        torch.where(like.convert_operand(condition, np.bool_), *_promote_to_common_dtype(like, choices))
         if choices
         else NotImplemented
     )
 
 
-def _concatenate(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
-    return NotImplemented if others else torch.cat(_promote_operands(like, arrays), axis)
+def _concatenate_on_gpu(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+    return NotImplemented if others else torch.cat(_promote_to_common_dtype(like, arrays), axis)
 
 
-def _stack(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
-    return NotImplemented if others else torch.stack(_promote_operands(like, arrays), axis)
+def _stack_on_gpu(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+    return NotImplemented if others else torch.stack(_promote_to_common_dtype(like, arrays), axis)
 
 
 def _broadcast_to(like: DeviceArray, array: DeviceArray, shape: tuple[int, ...]) -> Tensor:
     return array.tensor.broadcast_to(shape)
 
 
-def _create_zeros(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
+def _create_zeros_on_gpu(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
     return like.tensor.new_zeros(shape, dtype=_TORCH_DTYPES[np.dtype(dtype)])
 
 
-def _create_range(like: DeviceArray, stop: int) -> Tensor:
+def _create_arange_on_gpu(like: DeviceArray, stop: int) -> Tensor:
     return torch.arange(stop, device=like.tensor.device)
 
 
-def _max(like: DeviceArray, array: DeviceArray, axis: int | None = None, initial: Any = None, **others: Any) -> Any:
+def _compute_max_on_gpu(
+    like: DeviceArray, array: DeviceArray, axis: int | None = None, initial: Any = None, **others: Any
+) -> Any:
     if others or axis is None or not array.size:
         return NotImplemented
     largest = array.tensor.amax(axis)
     return largest if initial is None else largest.clamp(min=initial)
 
 
-def _copy_into(like: DeviceArray, target: Any, source: Any) -> None:
+def _copy_into_gpu_array(like: DeviceArray, target: Any, source: Any) -> None:
     target[...] = source
 
 
-def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
+def _compute_weighted_bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
     """Implement `np.bincount` with weights on a GPU. `minlength` must cover all bins, which saves a synchronization."""
     if weights is None or not minlength:
         return NotImplemented
@@ -375,14 +377,14 @@ def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: n
 
 
 _FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    np.where: _where,
-    np.concatenate: _concatenate,
-    np.stack: _stack,
+    np.where: _compute_where_on_gpu,
+    np.concatenate: _concatenate_on_gpu,
+    np.stack: _stack_on_gpu,
     np.broadcast_to: _broadcast_to,
-    np.zeros: _create_zeros,
-    np.arange: _create_range,
-    np.max: _max,
-    np.copyto: _copy_into,
-    np.bincount: _sum_by_bin,
+    np.zeros: _create_zeros_on_gpu,
+    np.arange: _create_arange_on_gpu,
+    np.max: _compute_max_on_gpu,
+    np.copyto: _copy_into_gpu_array,
+    np.bincount: _compute_weighted_bincount,
     np.einsum: _compute_einsum,
 }

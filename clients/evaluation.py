@@ -131,7 +131,7 @@ class Evaluator:
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
     def use_kernel(self, kernel: str) -> None:
-        """Use the same convolution speedups for evaluation as for training. `kernel` names the training code in use."""
+        """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
         self._forward = choose_forward_function(self._module, kernel, self.data.input_shape)
 
     @cached_property
@@ -206,7 +206,7 @@ class Evaluator:
         return results
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
-        """Run all `count` parts (chunks) of an evaluation in this process, and return their results in order."""
+        """Run an evaluation, split into `count` chunks of batches, in this process. Return the results in order."""
         return job(self, range(count)).results
 
     def run_on_host(self, job: EvaluationJob, chunks: range) -> ChunkResults:
@@ -250,7 +250,7 @@ class Evaluator:
         `check=False` skips the test of whether the batches affected each other.
         """
         measurements: list[tuple[int, BatchStatistics]] = []
-        with self._loaded_model(params) as is_independent:
+        with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
                 y = copy_to_tensor(examples.y, self._device)
                 output = self._forward(copy_to_tensor(examples.x, self._device))
@@ -276,7 +276,7 @@ class Evaluator:
         For each batch, return the summed loss, the total weight of its examples, and the metric measurements.
         """
         losses, measured = [], []
-        with self._loaded_model(params) as is_independent:
+        with self._load_model_for_evaluation(params) as is_independent:
             for number in chunks:
                 x, y = self._get_test_batch(number)
                 output = self._forward(x)
@@ -305,10 +305,10 @@ class Evaluator:
         return features.clone(), targets.clone()  # A custom model may modify its input.
 
     @contextmanager
-    def _loaded_model(self, params: Parameters) -> Iterator[Callable[[], bool]]:
-        """Load a flat model vector into the module, turn off gradients, and seed the global random generators.
+    def _load_model_for_evaluation(self, params: Parameters) -> Iterator[Callable[[], bool]]:
+        """Prepare the module for evaluation in a `with` block: load the model, disable gradients, seed generators.
 
-        Yield a function that returns whether the generators and the buffers are still unchanged.
+        Yield a function that returns whether the global random generators and the module's buffers are still unchanged.
         """
         key = rng.derive_key(self._seed, "draws")
         with torch.no_grad(), generators.restoring_generators(self._device) if self._is_custom else nullcontext():

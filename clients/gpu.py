@@ -36,7 +36,7 @@ def explain_missing_cuda() -> str | None:
         return f"CUDA_VISIBLE_DEVICES is {listed!r}, which hides every GPU; unset it"
     if torch.version.cuda is None:
         return f"PyTorch {torch.__version__} was built without CUDA; install a CUDA build from pytorch.org"
-    cause = _get_first_line(caught[0].message) if caught else "PyTorch finds no NVIDIA GPU or no driver"
+    cause = _get_first_error_line(caught[0].message) if caught else "PyTorch finds no NVIDIA GPU or no driver"
     selected = "" if listed is None else f" and that CUDA_VISIBLE_DEVICES={listed} names a GPU"
     return f"{cause}; check that `nvidia-smi` shows a driver for CUDA {torch.version.cuda}{selected}"
 
@@ -86,7 +86,7 @@ def explain_gpu_error(error: BaseException, activity: str = "") -> FedsimError |
         if isinstance(cause, FATAL_ERRORS):
             return None
         # Match the text, because the error of a Flower app arrives as a message and has no type.
-        text = _get_first_line(cause)
+        text = _get_first_error_line(cause)
         if isinstance(cause, torch.OutOfMemoryError) or _OUT_OF_MEMORY.search(text):
             return CapacityError(
                 f"out of memory on cuda{activity and ' '}{activity} ({text.partition('. GPU')[0]}); lower "
@@ -134,5 +134,5 @@ def hiding_gpus_on_cpu(device: object) -> Iterator[None]:
         yield
 
 
-def _get_first_line(error: object) -> str:
+def _get_first_error_line(error: object) -> str:
     return str(error).strip().partition("\n")[0]

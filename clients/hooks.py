@@ -24,8 +24,8 @@ from fedsim.plugins.extension_point import copy_for_plugin
 
 
 @dataclass(frozen=True, eq=False)
-class _StartedLane:
-    """The data that the strategy's client hooks need after a group of clients (a lane) has finished training.
+class _HookStateBeforeTraining:
+    """What a strategy's client hooks saw and did before a group of clients trained, kept for the hooks that run after.
 
     It holds the hooks' inputs, and the term that each hook added to the clients' gradients.
     """
@@ -43,15 +43,17 @@ class ClientHookRunner:
         self.has_hooks = bool(hooks)
         self._needs_gradients = any(hook.needs_full_gradient for hook in hooks)
         self._needs_fisher = any(hook.needs_fisher for hook in hooks)
-        self._started_lanes: dict[int, _StartedLane] = {}
-        self._last_lane: _StartedLane | None = None
+        self._started_lanes: dict[int, _HookStateBeforeTraining] = {}
+        self._last_lane: _HookStateBeforeTraining | None = None
         self.memory_names = tuple(name for hook in hooks for name in hook.stored_vectors)
         assert len(set(self.memory_names)) == len(self.memory_names), (
             f"two hooks store vectors of the same name: {self.memory_names}"
         )
 
     def make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
-        """Return a function that calls the `before_training` hooks for some clients and merges their adjustments.
+        """Return a function that gives clients' changes to local training, such as SCAFFOLD's drift correction.
+
+        The function calls the strategy's `before_training` hooks and merges their results.
 
         Return None if the strategy does not modify local training in this round.
         """
@@ -64,7 +66,9 @@ class ClientHookRunner:
             parts = [hook.before_training(copy_for_plugin(hook, lane)) for hook in self.hooks]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients identify them.
-                self._started_lanes[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
+                self._started_lanes[int(clients[0])] = _HookStateBeforeTraining(
+                    clients, lane, [part.shift for part in parts]
+                )
             shifts = [part.shift for part in parts if part.shift is not None]
             starts = [part.start for part in parts if part.start is not None]
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
@@ -88,7 +92,9 @@ class ClientHookRunner:
         return build_adjustments
 
     def call_after_training_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
-        """Call the `after_training` hooks for a trained group of clients, and return their float32 vectors by name.
+        """Call the strategy's `after_training` hooks for a group of clients that has finished local training.
+
+        Return the float32 vectors that the hooks compute, such as new control variates, by name.
 
         `computed` holds the updates before compression, and `lane.deltas` holds the updates as the server decodes them.
         """
@@ -96,7 +102,9 @@ class ClientHookRunner:
             return {}
         started = self._started_lanes.pop(int(lane.clients[0]), None)
         if started is None or not _are_same_clients(started.clients, lane.clients):  # A client of the lane has failed.
-            started = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.hooks))
+            started = _HookStateBeforeTraining(
+                lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.hooks)
+            )
         self._last_lane, inputs, shifts = started, started.inputs, started.shifts
         effective_lr = task.instructions.lr_factor * self._trainer.compute_effective_step_size(task.round, lane.steps)
         trained = task.params, lane.deltas, lane.clients, lane.personal_state
@@ -118,7 +126,7 @@ class ClientHookRunner:
         return vectors
 
     def read_memory(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Return which of the clients have a stored vector called `name`, and these vectors.
+        """Return which clients have a stored vector called `name`, such as a control variate, and these vectors.
 
         Vectors that were already read for the hooks of the same clients are reused.
         """
@@ -145,7 +153,7 @@ class ClientHookRunner:
         stored, seen = {}, np.zeros(len(clients), bool)
         for name in self.memory_names:
             positions, rows = self._memories[name].read(clients)
-            stored[name], seen[positions] = _scatter_rows(rows, positions, len(clients)), True
+            stored[name], seen[positions] = _scatter_rows_into_zero_matrix(rows, positions, len(clients)), True
         cohort_rows = np.searchsorted(task.clients, clients)
         return HookInputs(
             round=task.round,
@@ -165,7 +173,7 @@ def _are_same_clients(first: Ids, second: Ids) -> bool:
     return first is second or np.array_equal(first, second)
 
 
-def _scatter_rows(rows: Rows, positions: npt.NDArray[np.int64], count: int) -> Rows:
+def _scatter_rows_into_zero_matrix(rows: Rows, positions: npt.NDArray[np.int64], count: int) -> Rows:
     """Return a matrix of `count` rows that holds `rows` at the indices `positions`, and zeros in all other rows."""
     if len(positions) == count:
         return rows

@@ -26,7 +26,7 @@ SlotsByClient = dict[int, int]
 """Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
 
 
-def _sort_clients_and_slots(slot_of: SlotsByClient) -> tuple[Ids, Slots]:
+def _sort_clients_and_storage_rows(slot_of: SlotsByClient) -> tuple[Ids, Slots]:
     """Return the sorted IDs of the clients that have a stored vector, and the row number (slot) of each vector."""
     clients = sorted(slot_of)
     return np.array(clients, np.int64), [slot_of[client] for client in clients]
@@ -70,27 +70,27 @@ class Memory:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients that have a stored vector, not counting the uncommitted writes of the current round."""
+        """The number of clients that have a stored vector, such as an update, not counting those new in this round."""
         return len(self._committed)
 
     @property
     def nbytes(self) -> int:
-        """The number of bytes allocated for stored vectors, including uncommitted and unused rows."""
-        return len(self._blocks) * self._block_bytes
+        """The number of bytes allocated for per-client vectors, including the current round's and unused space."""
+        return len(self._blocks) * self._bytes_per_storage_block
 
     @property
     def gpu_nbytes(self) -> int:
-        """The number of bytes of GPU memory allocated for stored vectors."""
-        return (len(self._blocks) - self._host_blocks) * self._block_bytes
+        """The number of bytes of GPU memory allocated for per-client vectors, such as the clients' last updates."""
+        return (len(self._blocks) - self._host_blocks) * self._bytes_per_storage_block
 
     @property
-    def _block_bytes(self) -> int:
+    def _bytes_per_storage_block(self) -> int:
         return self._rows_per_block * self._format.row_bytes
 
     def begin_round(self, round: int) -> None:
-        """Start a round by committing the client vectors that were written in the previous round.
+        """Start a round, and make the per-client vectors (such as updates) that the previous round wrote permanent.
 
-        If this round was attempted before, the writes of that attempt are discarded.
+        If this round is a retry, the vectors that the earlier attempt wrote are discarded.
         """
         if round == self._round:
             self._free += self._pending.values()
@@ -100,7 +100,7 @@ class Memory:
             self._round = round
 
     def commit(self) -> None:
-        """Make the vectors written in the current round permanent, so that they replace the clients' previous ones."""
+        """Replace the clients' stored vectors, such as their last updates, with those written in the current round."""
         self._free += [self._committed[client] for client in self._pending if client in self._committed]
         self._committed |= self._pending
         self._pending = {}
@@ -120,16 +120,16 @@ class Memory:
             slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
             slots = dict(sorted(slots.items()))
         return np.array([*slots], np.int64), self._format.decode(
-            self._device.move_array(self._copy_rows([*slots.values()]))
+            self._device.move_array(self._copy_stored_vectors([*slots.values()]))
         )
 
     def contains(self, clients: Ids) -> npt.NDArray[np.bool_]:
-        """Return a boolean mask that says which of the clients have a committed stored vector."""
+        """Return a boolean mask of the clients that have a stored vector, such as an update, from an earlier round."""
         return np.array([client in self._committed for client in clients.tolist()], bool)
 
     def write(self, clients: Ids, deltas: Rows) -> None:
-        """Store a new vector for each of the clients. The write is committed when the next round begins."""
-        slot_of = self._write_to_free_slots(clients, self._format.encode(deltas, clients, self._round))
+        """Store a new vector, such as the latest update, for each given client. It takes effect in the next round."""
+        slot_of = self._write_vectors_to_free_rows(clients, self._format.encode(deltas, clients, self._round))
         self._free += [self._pending[client] for client in slot_of if client in self._pending]
         self._pending |= slot_of
 
@@ -144,14 +144,14 @@ class Memory:
                 self._committed.pop(client) for client in block_clients.tolist() if client in self._committed
             ]
             rows = np.broadcast_to(row, (len(block_clients), self.size))
-            self._committed |= self._write_to_free_slots(
+            self._committed |= self._write_vectors_to_free_rows(
                 block_clients, self._format.encode(rows, block_clients, self._round)
             )
 
-    def _write_to_free_slots(self, clients: Ids, stored: Array) -> SlotsByClient:
-        """Copy encoded vectors into unused rows of the storage, and return each client's row number (slot)."""
+    def _write_vectors_to_free_rows(self, clients: Ids, stored: Array) -> SlotsByClient:
+        """Copy clients' vectors, already in the storage format, into unused storage rows. Return each client's row."""
         while len(self._free) < len(stored):
-            self._add_block()
+            self._allocate_storage_block()
         first = len(self._free) - len(stored)
         slots = self._free[first:][::-1]
         del self._free[first:]
@@ -162,17 +162,20 @@ class Memory:
                 self._blocks[slot // self._rows_per_block][slot % self._rows_per_block] = row
         return dict(zip(clients.tolist(), slots, strict=True))
 
-    def _copy_rows(self, slots: Slots) -> Array:
-        """Return a copy of the stored vectors with the given row numbers, without decoding them."""
+    def _copy_stored_vectors(self, slots: Slots) -> Array:
+        """Return a copy of the client vectors in the storage rows `slots`, without decoding them to float32."""
         if not slots:
             return np.empty((0, self._format.width), self._format.memory_dtype)
         if len(self._blocks) == 1:  # One call copies all rows.
             rows: Array = self._blocks[0][slots]
             return rows
-        return np.stack([self._get_row(slot) for slot in slots])
+        return np.stack([self._get_stored_vector(slot) for slot in slots])
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Commit the pending client vectors if they were written in `round` or earlier. Otherwise, discard them."""
+        """Make newly written per-client vectors permanent if they belong to `round` or earlier, or else discard them.
+
+        This undoes the writes of a later round that was started but not completed.
+        """
         if self._round > round:
             self.begin_round(self._round)  # Opening a round again discards its writes.
             self._round = round
@@ -180,15 +183,18 @@ class Memory:
             self.commit()
 
     def items(self) -> Iterator[tuple[int, Array]]:
-        """Commit the pending writes, then yield each client's ID with its encoded stored vector, in order of ID."""
+        """Yield each client's ID and stored vector, in order of ID and in the storage format, such as int8.
+
+        Vectors written in the current round are first made permanent.
+        """
         self.commit()
         for client, slot in sorted(self._committed.items()):
-            yield client, self._get_row(slot)
+            yield client, self._get_stored_vector(slot)
 
     def save(self, folder: Path, stem: str) -> None:
         """Write the client IDs and their stored vectors to `<stem>.ids.npy` and `<stem>.rows.npy` in `folder`."""
         self.commit()
-        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._committed)[0])
+        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_storage_rows(self._committed)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.file_dtype.str, "fortran_order": False, "shape": shape}
@@ -197,11 +203,13 @@ class Memory:
                 file.write(row.tobytes())
 
     def load(self, folder: Path, stem: str, round: int) -> None:
-        """Replace all stored vectors with those in the checkpoint files that `save` wrote after `round`."""
+        """Replace all clients' stored vectors with those in the checkpoint files that `save` wrote after `round`."""
         self.clear()
         self._round = round
         rows = np.load(folder / f"{stem}.rows.npy", mmap_mode="r", allow_pickle=False)
-        self._committed = self._write_to_free_slots(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
+        self._committed = self._write_vectors_to_free_rows(
+            np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows
+        )
 
     def clear(self) -> None:
         """Remove the stored vectors of all clients."""
@@ -209,24 +217,27 @@ class Memory:
         self._committed, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> dict[str, Array]:
-        """Return the committed and the pending stored vectors as NumPy arrays, which `load_snapshot` can restore."""
+        """Export all clients' stored vectors as NumPy arrays, from which `load_snapshot` can restore them.
+
+        This includes the vectors written in the current round, which are not yet permanent.
+        """
         arrays: dict[str, Array] = {"round": np.array([self._round], np.int64)}
         for prefix, slot_of in (("", self._committed), ("pending_", self._pending)):
-            arrays[f"{prefix}ids"], slots = _sort_clients_and_slots(slot_of)
-            arrays[f"{prefix}rows"] = np.asarray(self._copy_rows(slots)).view(self._format.file_dtype)
+            arrays[f"{prefix}ids"], slots = _sort_clients_and_storage_rows(slot_of)
+            arrays[f"{prefix}rows"] = np.asarray(self._copy_stored_vectors(slots)).view(self._format.file_dtype)
         return arrays
 
     def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
-        """Replace all stored vectors, including pending writes, with the arrays that `snapshot` returned."""
+        """Restore all clients' stored vectors, including those of the current round, from the arrays of `snapshot`."""
         self.clear()
         self._round = int(snapshot["round"][0])
-        self._committed = self._write_to_free_slots(snapshot["ids"], snapshot["rows"])
-        self._pending = self._write_to_free_slots(snapshot["pending_ids"], snapshot["pending_rows"])
+        self._committed = self._write_vectors_to_free_rows(snapshot["ids"], snapshot["rows"])
+        self._pending = self._write_vectors_to_free_rows(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def compute_weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Return the sum of all clients' stored vectors, each multiplied by `weights[client]`, in order of client ID.
 
-        `memory.audit` compares this sum with the server's running mean.
+        The scenario option `memory.audit` uses this sum to verify the server's running mean of the stored updates.
         """
         total = self._device.move_array(np.zeros(self.size))
         for client, stored in self.items():
@@ -234,31 +245,35 @@ class Memory:
                 total += weights[client] * self._format.decode(self._device.move_array(stored[None]))[0]
         return np.asarray(total)
 
-    def _get_row(self, slot: int) -> Array:
+    def _get_stored_vector(self, slot: int) -> Array:
         row: Array = self._blocks[slot // self._rows_per_block][slot % self._rows_per_block]
         return row
 
-    def _add_block(self) -> None:
-        """Allocate storage for more vectors, on the GPU if it has enough free memory."""
+    def _allocate_storage_block(self) -> None:
+        """Allocate space for more clients' stored vectors, on the GPU if it has enough free memory."""
         shape = (self._rows_per_block, self._format.width)
         block = self._device.allocate(shape, self._format.memory_dtype)
         first = len(self._blocks) * self._rows_per_block
-        self._blocks.append(self._allocate_host_block(shape) if block is None else block)
+        self._blocks.append(self._allocate_ram_or_disk_block(shape) if block is None else block)
         # Slots are taken from the end of the list. In descending order the lowest goes first, and rows are adjacent.
         self._free[:0] = range(first + self._rows_per_block - 1, first - 1, -1)
 
-    def _allocate_host_block(self, shape: tuple[int, int]) -> Array:
-        """Allocate storage for more vectors in RAM, or at the end of the memory-mapped file."""
+    def _allocate_ram_or_disk_block(self, shape: tuple[int, int]) -> Array:
+        """Allocate space for more clients' stored vectors in RAM, or at the end of the memory-mapped file."""
         block: Array
         if self.path is not None:
-            offset = self._host_blocks * self._block_bytes
+            offset = self._host_blocks * self._bytes_per_storage_block
             with self.path.open("ab") as file:
-                file.truncate(offset + self._block_bytes)  # A sparse file: the disk fills as rows are written.
+                file.truncate(
+                    offset + self._bytes_per_storage_block
+                )  # A sparse file: the disk fills as rows are written.
             block = np.memmap(self.path, self._format.memory_dtype, "r+", offset, shape)
         elif self._host_blocks:
             block = np.empty(shape, self._format.memory_dtype)
         else:
             # NumPy would ask for huge pages, which costs 2 MB for the first row of each node of each run in a study.
-            block = np.ndarray(shape, self._format.memory_dtype, mmap(-1, max(1, self._block_bytes), MAP_PRIVATE))
+            block = np.ndarray(
+                shape, self._format.memory_dtype, mmap(-1, max(1, self._bytes_per_storage_block), MAP_PRIVATE)
+            )
         self._host_blocks += 1
         return block

@@ -137,11 +137,11 @@ class Node:
         return self.memories.get(DELTA)
 
     def train(self, task: Task) -> Reply:
-        """Train the clients that the task selects, and return the sums of their updates that the server requests."""
+        """Train the clients that the server selected in `task`, and return the requested sums of their updates."""
         return self.finish_task(self.begin_task(task))
 
     def begin_task(self, task: Task) -> StartedTask:
-        """Prepare a round's training task, so that its clients can be batched with those of other nodes.
+        """Prepare the training that the server requests for a round, so that several nodes can train together.
 
         Call `finish_task` to complete it.
         """
@@ -158,8 +158,8 @@ class Node:
             custom_inputs=None
             if self.states is None
             else CustomWorkInputs(self.states.begin_round(task.round), task.instructions.shared),
-            build_adjustments=self._make_adjustment_builder(task),
-            buffers=self._read_buffers(task.clients, task.params) if BUFFERS in self.memories else None,
+            build_adjustments=self._make_training_adjustments_fn(task),
+            buffers=self._read_client_model_buffers(task.clients, task.params) if BUFFERS in self.memories else None,
         )
         return StartedTask(self, task, delivery, perf_counter() - began)
 
@@ -176,16 +176,16 @@ class Node:
         paused = None if self._lora is None else find_paused_entries(self._lora, self.trainer.layout, task.round)
         self._paused = None if paused is None else PausedParameters(paused, self.device)
         active = None if paused is None else ~paused
-        sent_in = self._get_sending_round(task)
+        sent_in = self._get_update_arrival_round(task)
         self._compressor = (
             None
             if plan is None
             else UplinkCompressor(plan, self.memories, self.trainer.get_learning_rate, sent_in, active)
         )
-        outcome = started.delivery.run(partial(self._add_lane_to_sums, task, totals, delivered), lanes)
+        outcome = started.delivery.run(partial(self._add_lane_updates_to_sums, task, totals, delivered), lanes)
         clients = np.concatenate(delivered) if delivered else np.zeros(0, np.int64)
         if task.all_clients is not None:
-            self._add_absent_clients(task, totals, np.setdiff1d(task.all_clients, clients, assume_unique=True))
+            self._add_absent_clients_to_sums(task, totals, np.setdiff1d(task.all_clients, clients, assume_unique=True))
         statistics: Mapping[str, float] = outcome.statistics
         if self._compressor is not None and "clients" in statistics:  # Report the updates as the server decodes them.
             sent = {
@@ -212,7 +212,7 @@ class Node:
         )
 
     def _train_absent_clients(self, started: StartedTask, clients: Ids) -> tuple[Failure, ...]:
-        """Train the clients that are absent in this round, without sending their updates. Return their failures.
+        """Train the clients that are absent in this round, without sending their updates. Return those that failed.
 
         The strategy's client hooks run only if a hook sets `trains_offline`. Other hooks assume that the server has
         seen every change of their stored vectors.
@@ -230,14 +230,16 @@ class Node:
             clients=clients,
             faults=None,
             known_failures=(),
-            build_adjustments=self._make_adjustment_builder(task) if hooked else self._add_completed_round_counts(None),
-            buffers=self._read_buffers(clients, task.params) if BUFFERS in self.memories else None,
+            build_adjustments=self._make_training_adjustments_fn(task)
+            if hooked
+            else self._add_rounds_trained_to_adjustments(None),
+            buffers=self._read_client_model_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
-        with_hooks = partial(self._add_lane_to_sums, replace(task, all_clients=None), {}, [])
-        return delivery.run(with_hooks if hooked else partial(self._store_local_state, task.params)).failures
+        with_hooks = partial(self._add_lane_updates_to_sums, replace(task, all_clients=None), {}, [])
+        return delivery.run(with_hooks if hooked else partial(self._store_local_training_state, task.params)).failures
 
     def train_single_client(self, task: Task, client: int) -> None:
-        """Train one client of a task and discard the result, to find out whether it crashes the worker process."""
+        """Train one selected client alone and discard the result, to find out whether it crashes the worker process."""
         for _ in self.begin_task(task).delivery.train_unchecked(np.array([client])):
             continue
 
@@ -287,7 +289,7 @@ class Node:
         if BUFFERS in self.memories:
             size = self.trainer.layout.size
             shared = np.broadcast_to(params[..., :size], (len(clients), size))
-            params = np.concatenate([shared, self._read_buffers(clients, params)], axis=1)
+            params = np.concatenate([shared, self._read_client_model_buffers(clients, params)], axis=1)
             seen[self.memories[BUFFERS].read(clients)[0]] = True
         models, has_state = self.trainer.build_client_models(params, clients)
         if self.states is not None:
@@ -383,7 +385,9 @@ class Node:
 
         delivery = self.begin_task(Task(round, params, clients, {})).delivery
         # Faults are injected into real rounds only.
-        replace(delivery, faults=None, build_adjustments=self._add_completed_round_counts(None)).run(store_projections)
+        replace(delivery, faults=None, build_adjustments=self._add_rounds_trained_to_adjustments(None)).run(
+            store_projections
+        )
         return projections
 
     def compute_client_losses(self, models: Parameters, clients: Ids) -> Vector:
@@ -397,30 +401,30 @@ class Node:
 
     def save(self, folder: Path, round: int) -> None:
         """Write the clients' state after `round` into a checkpoint folder."""
-        for store, stem in self._list_stores():
+        for store, stem in self._list_client_state_stores():
             store.commit_or_roll_back(round)
             store.save(folder, stem)
 
     def restore(self, folder: Path | None, round: int) -> None:
         """Load the clients' state from a checkpoint folder. Without a folder, reset it to before round 1."""
-        for store, stem in self._list_stores():
+        for store, stem in self._list_client_state_stores():
             if folder is not None:
                 store.load(folder, stem, round)
             else:
                 store.clear()
 
-    def _list_stores(self) -> list[tuple[Memory | ClientStateStore, str]]:
-        """Return every store of client state, each with the prefix of its checkpoint file names."""
+    def _list_client_state_stores(self) -> list[tuple[Memory | ClientStateStore, str]]:
+        """Return the objects that store client state between rounds, each with its checkpoint file name prefix."""
         stem = f"node-{self.index}"
         memories = [(memory, stem if name == DELTA else f"{stem}.{name}") for name, memory in self.memories.items()]
         return [*memories] if self.states is None else [*memories, (self.states, stem)]
 
     def _begin_round(self, task: Task) -> Task:
-        """Begin a new round in every store of client state, and move the task's vectors to the training device.
+        """Tell the stores of client state that a new round begins, and return `task` with its arrays on the device.
 
-        Return the task with the moved vectors.
+        The task is the server's request to train some clients. The device is the one on which they train.
         """
-        self._begin_round_in_stores(task.round)
+        self._begin_round_in_state_stores(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
             model, offset = task.params[: self.memories[OWN_MODEL].size], task.instructions.shared.get(OWN_MODEL_OFFSET)
             self.memories[OWN_MODEL].overwrite(
@@ -435,15 +439,15 @@ class Node:
         order = replace(task.instructions, shared=shared) if shared else task.instructions
         return replace(task, params=self.device.move_array_cached("model", task.params), instructions=order)
 
-    def _begin_round_in_stores(self, round: int) -> None:
+    def _begin_round_in_state_stores(self, round: int) -> None:
         for memory in self.memories.values():
             memory.begin_round(round)
 
-    def _get_sending_round(self, task: Task) -> int:
-        """Return the round in which the server receives a task's updates."""
+    def _get_update_arrival_round(self, task: Task) -> int:
+        """Return the round in which the server receives the client updates that `task` requests."""
         return task.round
 
-    def _read_buffers(self, clients: Ids, params: Parameters) -> Rows:
+    def _read_client_model_buffers(self, clients: Ids, params: Parameters) -> Rows:
         """Return each client's own buffers, such as batch norm statistics.
 
         A new client gets the model's initial ones.
@@ -456,18 +460,20 @@ class Node:
             rows[:, writable:] = params[..., self.trainer.layout.size + writable :]
         return rows
 
-    def _make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
+    def _make_training_adjustments_fn(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
         """Return a function that maps client IDs to their changes to local training, such as a drift correction.
 
         Return None if local training needs no changes in this round.
         """
         needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
-        return self._add_completed_round_counts(self.hook_runner.make_adjustment_builder(task) if needs_hooks else None)
+        return self._add_rounds_trained_to_adjustments(
+            self.hook_runner.make_adjustment_builder(task) if needs_hooks else None
+        )
 
-    def _add_completed_round_counts(
+    def _add_rounds_trained_to_adjustments(
         self, build: Callable[[Ids], TrainingAdjustments] | None
     ) -> Callable[[Ids], TrainingAdjustments] | None:
-        """Wrap the function `build` so that its result also says how many rounds each client has completed.
+        """Extend a function that builds clients' training adjustments, to add their numbers of completed rounds.
 
         With `client.carry_batches`, clients need this number to resume their shuffled data where they stopped.
         """
@@ -484,13 +490,15 @@ class Node:
         counts[positions] = rows[:, 0]
         return counts
 
-    def _add_lane_to_sums(self, task: Task, totals: RunningTotals, delivered: list[Ids], lane: LaneResult) -> None:
-        """Add the updates of a trained group of clients to every requested sum, and store the clients' new state."""
+    def _add_lane_updates_to_sums(
+        self, task: Task, totals: RunningTotals, delivered: list[Ids], lane: LaneResult
+    ) -> None:
+        """Add the updates of newly trained clients to the sums that the server requests, and store their new state."""
         clients = lane.clients
         delivered.append(clients)
-        vectors, paused = self._collect_vectors(task, lane), self._paused
+        vectors, paused = self._collect_client_update_vectors(task, lane), self._paused
         if paused is not None:
-            vectors = self._fill_paused_parameters(task, clients, vectors, paused)
+            vectors = self._fill_untrained_update_entries(task, clients, vectors, paused)
 
         def rounded(name: str) -> Rows:
             return (
@@ -509,17 +517,20 @@ class Node:
         positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
-        terms = BatchContribution(positions, vectors, self._read_memories(task, clients), rounded, clients)
+        terms = BatchContribution(positions, vectors, self._read_stored_client_vectors(task, clients), rounded, clients)
         for name, request in task.sums.items():
             totals[name] = request.add_batch(
                 totals[name], terms if paused is None else paused.select_terms_for_sum(request, terms)
             )
         self._store_client_state(task, lane, vectors)
 
-    def _fill_paused_parameters(
+    def _fill_untrained_update_entries(
         self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedParameters
     ) -> dict[str, Rows]:
-        """Fill the parameters that do not train in this round (as in RoLoRA) with their stored values, or with zero."""
+        """Complete the clients' updates at the parameters that do not train in this round, as in RoLoRA.
+
+        These entries are taken from each client's stored update, or are zero.
+        """
         carried = {
             name: paused.fill_paused(rows, self.hook_runner.get_server_copy(name))
             for name, rows in vectors.items()
@@ -533,8 +544,8 @@ class Node:
             )
         return vectors | carried
 
-    def _collect_vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
-        """Return the updates of newly trained clients, and the other vectors that they computed, by name.
+    def _collect_client_update_vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
+        """Return, by name, the updates of newly trained clients and their other vectors, such as control variates.
 
         A vector that is sent to the server is returned as the server decodes it after compression.
         """
@@ -557,11 +568,8 @@ class Node:
             vectors[name] = self.device.move_array(rows)
         return vectors
 
-    def _read_memories(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
-        """Read the clients' stored vectors that are needed to compute the sums that the server requests.
-
-        Return them by name.
-        """
+    def _read_stored_client_vectors(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
+        """Return, by name, the clients' stored vectors (such as last updates) that the server's requested sums need."""
         wanted = {request.cohort_memory_name for request in task.sums.values()}
         return {
             name: self.hook_runner.read_memory(name, clients)
@@ -578,7 +586,7 @@ class Node:
         if LAST_SEEN in self.memories and OWN_MODEL in vectors:  # These clients continue from models of their own.
             starts = np.broadcast_to(starts, (len(clients), starts.shape[-1])).copy()
             starts[:, : self.trainer.layout.size] = vectors[OWN_MODEL] - lane.deltas
-        self._store_local_state(starts, lane)
+        self._store_local_training_state(starts, lane)
         if (
             task.store_updates and DELTA in self.memories and not task.instructions.skips_communication
         ):  # Store the update as it was received.
@@ -595,8 +603,8 @@ class Node:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
 
-    def _store_local_state(self, starts: Parameters, lane: LaneResult) -> None:
-        """Store the client state that comes from local training alone and does not depend on the strategy."""
+    def _store_local_training_state(self, starts: Parameters, lane: LaneResult) -> None:
+        """Store what clients keep from local training under any strategy, such as buffers and private layers."""
         clients = lane.clients
         if self.states is not None and lane.states is not None:
             self.states.write(clients, lane.states)
@@ -610,7 +618,7 @@ class Node:
         if BUFFERS in self.memories and lane.buffers is not None:
             self.memories[BUFFERS].write(clients, lane.buffers[:, : self.memories[BUFFERS].size])
 
-    def _add_absent_clients(self, task: Task, totals: RunningTotals, absent: Ids) -> None:
+    def _add_absent_clients_to_sums(self, task: Task, totals: RunningTotals, absent: Ids) -> None:
         """Add the stored vectors of the clients that sent no update to the sums over all clients, as in MIFA."""
         assert task.all_clients is not None, "a task with a sum over all memories lists all clients"
         for name, request in task.sums.items():
@@ -627,7 +635,7 @@ class Node:
 
 @dataclass
 class StartedTask:
-    """A round's training task that a node (a group of clients) has prepared with `begin_task` but not yet finished."""
+    """A server's request for one round of training that a node has prepared, but whose reply is not yet computed."""
 
     node: Node
     task: Task
@@ -636,7 +644,7 @@ class StartedTask:
 
     @cached_property
     def batchable_lanes(self) -> list[Lane]:
-        """The task's groups of clients (lanes) that can train in one batch with the clients of other nodes.
+        """The node's groups of selected clients (lanes) that can train in one batch with the clients of other nodes.
 
         If the list is empty, the node trains its clients separately.
         """
@@ -651,14 +659,14 @@ class StartedTask:
 
 
 def collect_lanes(started_tasks: Iterable[StartedTask]) -> list[Lane]:
-    """Return the client groups (lanes) of several prepared tasks in one list, so that they can be trained together."""
+    """Return the groups of clients (lanes) that several nodes are about to train, so that they can train together."""
     return [lane for started in started_tasks for lane in started.batchable_lanes]
 
 
 def finish_tasks(started_tasks: Iterable[StartedTask], results: LaneResults, first: int = 0) -> Iterator[Reply]:
-    """Finish several prepared tasks whose clients were trained together, and yield each node's reply to the server.
+    """Yield each node's reply to the server, after the clients of several nodes were trained in one batch.
 
-    The tasks' client groups (lanes) are those in `results`, starting at number `first`.
+    `results` holds one training result per group of clients (lane). Those of `started_tasks` begin at index `first`.
     """
     for started in started_tasks:
         last = first + len(started.batchable_lanes)

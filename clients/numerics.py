@@ -61,14 +61,14 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
         "machine": platform.machine(),
         "processor": get_processor_name(),
         "cpu_capability": capability,
-        "mkl_cbwr": _detect_mkl_branch(os.environ["MKL_CBWR"]),
+        "mkl_cbwr": _detect_mkl_instruction_set(os.environ["MKL_CBWR"]),
         "threads": torch.get_num_threads(),
         "device": torch.cuda.get_device_name(device) if torch.device(device).type == "cuda" else "cpu",
     }
 
 
 @lru_cache(maxsize=1)
-def _detect_mkl_branch(wanted: str) -> str:
+def _detect_mkl_instruction_set(wanted: str) -> str:
     """Return the instruction set (MKL_CBWR branch) that Intel MKL uses, and warn once if it differs from `wanted`."""
     import torch
 

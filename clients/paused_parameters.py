@@ -26,30 +26,28 @@ class PausedParameters:
     device: ArrayDevice
 
     def fill_paused(self, rows: Rows, old: Rows | None = None) -> Rows:
-        """Return the clients' vectors with new values for the parameters that do not train in this round.
+        """Return clients' updates in which the parameters that do not train in this round are replaced, as for RoLoRA.
 
-        These values are taken from `old`. If `old` is None, they are zero.
+        The replacement values come from `old`, or are zero if `old` is None.
         """
         mask = self.device.move_array(self.mask)
         return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
 
     def carry_over_stored(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
-        """Fill in the parameters that do not train in this round from each client's stored update.
+        """Complete clients' new updates by copying the parameters that do not train in this round from their last ones.
 
-        Return the completed updates.
-
-        `stored` holds the stored updates of the clients at `positions`. `factors` rescales each client's stored update
-        to this round's learning rate.
+        `stored` holds the last updates of the clients at `positions`. `factors` rescales them to this round's learning
+        rate.
         """
         old = np.zeros(deltas.shape, np.float32, like=deltas)
         old[positions] = stored if factors is None else stored * factors[positions, None].astype(np.float32)
         return self.fill_paused(deltas, old)
 
     def select_terms_for_sum(self, request: NodeRequest, terms: BatchContribution) -> BatchContribution:
-        """Return the client vectors to add to one sum, with zeros for the parameters that do not train in this round.
+        """Zero the entries of clients' updates that do not train in this round (as in RoLoRA), before they are summed.
 
-        In `terms`, these parameters hold their stored values. As an exception, a linear sum that reads stored updates
-        keeps these values.
+        On input, these entries of `terms` hold the values of the clients' stored updates. They are kept if `request` is
+        a weighted sum that also uses stored updates, as in FedVARP.
         """
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms

@@ -37,7 +37,7 @@ class RandomProjection:
             self._sign = np.where(random_bits >> np.uint64(63), 1.0, -1.0)
 
     def to_device(self, device: ArrayDevice) -> RandomProjection:
-        """Return the same projection with its index tables on `device`, so that they are not copied for each vector."""
+        """Return a copy of this random projection whose arrays are on `device`, to avoid repeated transfers."""
         moved = copy(self)
         if not self._exact:
             moved._bucket = device.move_array_cached("sketch buckets", self._bucket)

@@ -98,7 +98,7 @@ class StorageFormat:
         return from_bfloat16(stored) if self.dtype == "bfloat16" else from_int8(stored)
 
     def round_trip(self, rows: Rows, clients: Ids, round: int) -> Rows:
-        """Return float32 vectors with the rounding that storing them and reading them back would cause."""
+        """Return clients' float32 vectors as they would be after being stored, for example as int8, and read back."""
         return self.decode(self.encode(rows, clients, round))
 
 

@@ -103,7 +103,9 @@ class Trainer:
         custom_work: CustomTrainingFactory | None = None,
     ) -> None:
         if (config.training_kernel_name == "quadratic") != isinstance(data, QuadraticData):
-            raise ScenarioError("model.name: the model `point` requires `dataset: quadratic`, and vice versa")
+            raise ScenarioError(
+                "model.name: the model `point` and `dataset: quadratic` work only together; set both or neither"
+            )
         check_image_shape(work.augment, data.input_shape)
         self.machine_fingerprint = set_reproducible_numerics(device)
         self._config, self.work, self._data, self._seed = config, work, data, seed
@@ -184,7 +186,7 @@ class Trainer:
             # The tests would cost several training steps of a large model, on every host.
             self._module_check = ModuleCheckResult("sequential", "the model is pretrained")
         elif config.is_custom_module or loss.is_custom:
-            sample = self._get_trial_batch()
+            sample = self._get_batch_for_model_check()
             self._module_check = check_module(config, module, *sample, loss, self._outputs)
         device = str(self._device)
         choice = choose_kernel(
@@ -198,7 +200,7 @@ class Trainer:
             module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
         ).confirm_or_fall_back(choice)
 
-    def _get_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
+    def _get_batch_for_model_check(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
         client = int(np.argmax(self._counts))
         # Repeat examples if the client has too few.
@@ -280,11 +282,14 @@ class Trainer:
         return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def build_full_model(self, params: Parameters) -> Parameters:
-        """Return the full flat model for the server's model `params`. The two differ only under personalization."""
+        """Expand the server's flat model `params` with any layers that personalization keeps on the clients.
+
+        Without personalization, the result is `params` itself.
+        """
         return params
 
     def build_client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
-        """Return each client's full model, and a mask of the clients that have a personal state.
+        """Return each client's model with its private layers, and a mask of the clients with personalization state.
 
         `params` is the server's model, or one row per client. Without personalization, every client simply gets
         `params`.
@@ -292,7 +297,10 @@ class Trainer:
         return np.broadcast_to(params, (len(clients), self.layout.total_size)), np.zeros(len(clients), bool)
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return each client's personalized model if custom training code defines `personalize`, or else `models`."""
+        """Return each client's model as personalized by the user's custom training code.
+
+        If no such code defines a `personalize` method, `models` is returned unchanged.
+        """
         kernel = self._kernel
         return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
 
@@ -487,10 +495,10 @@ class Trainer:
             starts = (
                 common
                 if lane_adjustments.start is None
-                else self._join_buffers(lane_adjustments.start, common[..., self.layout.size :])
+                else self._join_parameters_and_buffers(lane_adjustments.start, common[..., self.layout.size :])
             )
             if buffers is not None:
-                starts = self._join_buffers(starts, buffers[lane])
+                starts = self._join_parameters_and_buffers(starts, buffers[lane])
             state = None if optimizer_state is None else optimizer_state[lane]
             try:
                 result = self.train(starts, clients[lane], round, state, lane_adjustments, custom_inputs)
@@ -509,8 +517,8 @@ class Trainer:
                 clip_update_norms(result.deltas, self.work.clip_update)
             yield result
 
-    def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
-        """Return one flat model per client, with the parameters of `starts` and the given buffers.
+    def _join_parameters_and_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
+        """Return one flat model per client: its starting parameters from `starts`, followed by its own `buffers`.
 
         One of the two arguments may be a single vector that applies to all clients.
         """

@@ -93,29 +93,29 @@ class UplinkCompressor:
         feedback = self.settings.codec.feedback
         if known is not None and feedback != "ef21":
             if self.settings.codec.is_lossless(
-                self._count_sent_entries(rows)
+                self._count_uploaded_vector_entries(rows)
             ):  # `known + (rows - known)` would be rounded
-                return self._compress_rows(name, clients, rows)
-            return known + self._compress_rows(name, clients, rows - known, contract=True)
+                return self._compress_client_vectors(name, clients, rows)
+            return known + self._compress_client_vectors(name, clients, rows - known, contract=True)
         memory = self.memories.get(name if feedback == "ef21" else ERROR_MEMORY_PREFIX + name)
         if feedback == "none" or memory is None:
-            decoded = self._compress_rows(name, clients, rows)
+            decoded = self._compress_client_vectors(name, clients, rows)
         else:
             positions, old = memory.read(clients)
-            old = self._rescale_to_rate(name, clients[positions], old)
+            old = self._rescale_feedback_to_current_lr(name, clients[positions], old)
             if feedback == "ef21":
-                decoded = self._apply_compressed_change(name, clients, rows, positions, old)
+                decoded = self._apply_ef21_error_feedback(name, clients, rows, positions, old)
             else:
                 corrected = rows.copy()
                 corrected[positions] += old  # Send the previous error along.
-                decoded = self._compress_rows(name, clients, corrected, contract=True)
+                decoded = self._compress_client_vectors(name, clients, corrected, contract=True)
                 self.pending_errors[ERROR_MEMORY_PREFIX + name] = corrected - decoded
         if name == DELTA:  # `ValidatingTrainer` computes the same statistic before compression.
             decoded = decoded if self.sent_mask is None else np.where(self.sent_mask, decoded, np.float32(0.0))
             self.squared_norm_sum += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
         return decoded
 
-    def _count_sent_entries(self, rows: Rows) -> int:
+    def _count_uploaded_vector_entries(self, rows: Rows) -> int:
         """Return how many entries of each client's vector are sent to the server.
 
         Parameters that do not train in this round are not sent.
@@ -123,20 +123,23 @@ class UplinkCompressor:
         return rows.shape[1] if self.sent_mask is None else int(self.sent_mask.sum())
 
     def count_sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
-        """Record the bytes of scalars that clients sent instead of updates, and the norms of the rebuilt updates."""
+        """Record the upload statistics of clients that send a few numbers instead of an update (zeroth-order training).
+
+        This adds the bytes of the numbers, and the squared norms of the updates that are rebuilt from them.
+        """
         self.sent_bytes += sum(self.settings.codec.count_bytes(len(values)) for values in scalars)
         self.squared_norm_sum += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
     def count_uncompressed(self, count: int, size: int) -> None:
-        """Add `count` uncompressed float32 vectors of length `size` to the number of bytes sent."""
+        """Add the size of `count` uncompressed float32 vectors of length `size` to the clients' uploaded bytes."""
         self.sent_bytes += VALUE_BYTES * count * size
 
-    def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, positions: Ids, old: Rows) -> Rows:
+    def _apply_ef21_error_feedback(self, name: str, clients: Ids, rows: Rows, positions: Ids, old: Rows) -> Rows:
         """Apply EF21 error feedback: return each client's previous vector plus the compressed change of that vector.
 
         A client without a previous vector sends its vector uncompressed.
         """
-        width = self._count_sent_entries(rows)
+        width = self._count_uploaded_vector_entries(rows)
         self.count_uncompressed(len(clients) - len(positions), width)
         if self.settings.codec.is_lossless(width):
             self.sent_bytes += self.settings.codec.count_bytes(width) * len(positions)
@@ -145,15 +148,17 @@ class UplinkCompressor:
         change = rows[positions] - old
         if scales is not None:
             client_scales = np.array(scales, np.float32)[returning][:, None]
-            change = self._compress_rows(name, returning, change * client_scales, contract=True) / client_scales
+            change = (
+                self._compress_client_vectors(name, returning, change * client_scales, contract=True) / client_scales
+            )
         else:
-            change = self._compress_rows(name, returning, change, contract=True)
+            change = self._compress_client_vectors(name, returning, change, contract=True)
         decoded = rows.copy()
         decoded[positions] = old + change
         return decoded
 
-    def _compress_rows(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
-        codec, seed, size = self.settings.codec, self.settings.seed, self._count_sent_entries(rows)
+    def _compress_client_vectors(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
+        codec, seed, size = self.settings.codec, self.settings.seed, self._count_uploaded_vector_entries(rows)
         self.sent_bytes += codec.count_bytes(size) * len(clients)
         if codec.is_lossless(size):
             return rows if self.sent_mask is None else np.where(self.sent_mask, rows, np.float32(0.0))
@@ -166,7 +171,7 @@ class UplinkCompressor:
             decoded /= np.float32(1.0 + (codec.get_variance_bound(size) or 0.0))
         return decoded
 
-    def _rescale_to_rate(self, name: str, clients: Ids, old: Rows) -> Rows:
+    def _rescale_feedback_to_current_lr(self, name: str, clients: Ids, old: Rows) -> Rows:
         if not self.settings.rescales_memories or name != DELTA or not len(clients):
             return old
         _, written = self.memories[LAST_SENT_ROUND].read(clients)

@@ -95,7 +95,10 @@ class CustomKernel:
         self._work = work
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return each client's personalized model, or `models` if the user's code has no `personalize` method."""
+        """Return each client's model as personalized by the user's custom training code.
+
+        If no such code defines a `personalize` method, `models` is returned unchanged.
+        """
         if not isinstance(self._work, PersonalizingTraining):
             return models
         models = np.array(models)

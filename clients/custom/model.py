@@ -129,7 +129,7 @@ class FlatVectorModule:
         return arrays
 
     def _get_dense_state_dict(self) -> dict[str, Tensor]:
-        """Return the `state_dict` without sparse constants, which NumPy cannot represent."""
+        """Return the module's `state_dict` without its sparse tensors, which NumPy cannot represent."""
         state = self.module.state_dict()
         return {
             name: value for name, value in state.items() if torch.is_tensor(value) and value.layout == torch.strided
@@ -154,7 +154,7 @@ class FlatVectorModule:
         return self.read_parameters(self.module)
 
     def read_parameters(self, module: nn.Module) -> Parameters:
-        """Return a module's trainable parameters as a flat vector, including those that user code has frozen since."""
+        """Return a module's trainable parameters as a flat vector, including any that user code has later frozen."""
         parts = [
             value.detach().reshape(-1).float() for name, value in module.named_parameters() if self._is_trainable[name]
         ]

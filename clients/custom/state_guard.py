@@ -27,18 +27,18 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
     ------
     PluginError : the code changed such state. The message starts with `where`, the location of the code.
     """
-    before = {name: (get(), set_value) for name, (get, set_value) in _get_setting_accessors().items()}
-    initial_hashes = _hash_state(owner)
+    before = {name: (get(), set_value) for name, (get, set_value) in _get_global_setting_accessors().items()}
+    initial_hashes = _hash_attributes_and_globals(owner)
     changed: list[str] = []
     try:
         yield
     finally:
         for name, (value, set_value) in before.items():
-            if _get_setting_accessors()[name][0]() != value:
+            if _get_global_setting_accessors()[name][0]() != value:
                 set_value(value)
                 changed.append(name)
     # If the code raised, this line is not reached: its exception is reported instead of the changes.
-    changed += find_changed_names(initial_hashes, _hash_state(owner))
+    changed += find_changed_names(initial_hashes, _hash_attributes_and_globals(owner))
     if changed:
         raise PluginError(
             f"{where}: your code changed {', '.join(changed)}; other processes would not see this change, "
@@ -46,7 +46,7 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
         )
 
 
-def _get_setting_accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
+def _get_global_setting_accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any], object]]]:
     """Return a getter and a setter for each process-wide setting that user code must not change.
 
     The keys describe the settings for error messages.
@@ -67,7 +67,7 @@ def _get_setting_accessors() -> dict[str, tuple[Callable[[], Any], Callable[[Any
     }
 
 
-def _hash_state(owner: Any) -> dict[str, bytes]:
+def _hash_attributes_and_globals(owner: Any) -> dict[str, bytes]:
     """Hash the attributes of a user's object and the global variables of its files, so that changes can be detected.
 
     The keys are the names that error messages show.

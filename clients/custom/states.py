@@ -39,19 +39,19 @@ def serialize_state(value: Any) -> bytes:
         tuples and mappings.
     """
     parts: list[bytes] = []
-    outline = json.dumps(_build_outline(value, "state", parts), separators=(",", ":")).encode()
+    outline = json.dumps(_encode_state_as_json_and_bytes(value, "state", parts), separators=(",", ":")).encode()
     return b"".join([len(outline).to_bytes(HEADER_BYTES, "little"), outline, *parts])
 
 
 def deserialize_state(data: bytes, device: str = "cpu") -> Any:
     """Rebuild a client's state from its serialized bytes. Tensors that were on a GPU are put on `device`."""
     length = int.from_bytes(data[:HEADER_BYTES], "little")
-    return _rebuild_from_outline(
+    return _decode_state_from_json_and_bytes(
         json.loads(data[HEADER_BYTES : HEADER_BYTES + length]), memoryview(data)[HEADER_BYTES + length :], device
     )
 
 
-def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
+def _encode_state_as_json_and_bytes(value: Any, where: str, parts: list[bytes]) -> Any:
     # `isinstance` would also accept np.float64, which would then be decoded as a Python float.
     if type(value) in (bool, int, float, str, type(None)):
         return ["plain", value]
@@ -61,39 +61,47 @@ def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
             raise UnserializableStateError(
                 f"{where} has a key of type {type(invalid_key).__name__}; keys must be strings or integers"
             )
-        return ["dict", [[key, _build_outline(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()]]
+        return [
+            "dict",
+            [[key, _encode_state_as_json_and_bytes(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()],
+        ]
     if isinstance(value, list | tuple):
         kind = "list" if isinstance(value, list) else "tuple"
-        return [kind, [_build_outline(inner, f"{where}[{k}]", parts) for k, inner in enumerate(value)]]
+        return [kind, [_encode_state_as_json_and_bytes(inner, f"{where}[{k}]", parts) for k, inner in enumerate(value)]]
     if isinstance(value, bytes):
-        return ["bytes", *_append_bytes(value, parts)]
+        return ["bytes", *_append_to_serialized_state(value, parts)]
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         kind = "array" if isinstance(value, np.ndarray) else "number"
-        return [kind, value.dtype.str, list(value.shape), *_append_bytes(value.tobytes(), parts)]
+        return [kind, value.dtype.str, list(value.shape), *_append_to_serialized_state(value.tobytes(), parts)]
     if type(value).__module__.partition(".")[0] == "torch" and hasattr(value, "untyped_storage"):
         import torch
 
         flat = value.detach().cpu().contiguous().reshape(-1)
         kind, dtype = "gpu tensor" if value.is_cuda else "tensor", str(value.dtype).removeprefix("torch.")
-        return [kind, dtype, list(value.shape), *_append_bytes(flat.view(torch.uint8).numpy().tobytes(), parts)]
+        return [
+            kind,
+            dtype,
+            list(value.shape),
+            *_append_to_serialized_state(flat.view(torch.uint8).numpy().tobytes(), parts),
+        ]
     raise UnserializableStateError(
         f"{where} is a {type(value).__name__}; a client's state may contain only numbers, strings, arrays and tensors, "
         "nested in lists, tuples and dicts"
     )
 
 
-def _append_bytes(data: bytes, parts: list[bytes]) -> list[int]:
+def _append_to_serialized_state(data: bytes, parts: list[bytes]) -> list[int]:
     offset = sum(map(len, parts))  # The offset at which these bytes will start.
     parts.append(data)
     return [offset, len(data)]
 
 
-def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
+def _decode_state_from_json_and_bytes(outline: Any, data: memoryview, device: str) -> Any:
     kind, *rest = outline
     if kind == "dict":
-        return {key: _rebuild_from_outline(inner, data, device) for key, inner in rest[0]}
+        return {key: _decode_state_from_json_and_bytes(inner, data, device) for key, inner in rest[0]}
     if kind in ("list", "tuple"):
-        items = [_rebuild_from_outline(inner, data, device) for inner in rest[0]]
+        items = [_decode_state_from_json_and_bytes(inner, data, device) for inner in rest[0]]
         return items if kind == "list" else tuple(items)
     if kind == "bytes":
         return bytes(data[rest[0] : sum(rest)])
@@ -102,7 +110,7 @@ def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
         array = np.frombuffer(data[offset : offset + count], np.dtype(dtype)).reshape(shape).copy()
         return array if kind == "array" else array[()]
     if kind == "gpu tensor":
-        return _rebuild_from_outline(["tensor", *rest], data, device).to(device)
+        return _decode_state_from_json_and_bytes(["tensor", *rest], data, device).to(device)
     if kind == "tensor":
         import torch
 
@@ -126,9 +134,10 @@ class ClientStateStore:
         self._round = 0
 
     def begin_round(self, round: int) -> Mapping[int, bytes]:
-        """Start a round, and return each client's state as it was before that round.
+        """Start a round, and return the state that custom training code had stored for each client before it.
 
-        Pending writes of an earlier round are committed. Those of an earlier attempt at this round are discarded.
+        States written in an earlier round become permanent. If this round is a retry, the states that the earlier
+        attempt wrote are discarded.
         """
         if round != self._round:
             self._committed |= self._pending
@@ -145,49 +154,69 @@ class ClientStateStore:
         self._pending |= {client: state or b"" for client, state in new_states if state or client in self._committed}
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Commit the clients' pending states if they were written in `round` or earlier. Otherwise, discard them."""
+        """Make the newly written client states permanent if they belong to `round` or earlier, or else discard them.
+
+        This undoes the writes of a later round that was started but not completed.
+        """
         if self._round <= round:
             self._committed |= self._pending
         self._round, self._pending = round, {}
 
     def read_after_round(self, round: int) -> Mapping[int, bytes]:
-        """Commit or discard the pending writes, and return the clients' states at the end of `round`."""
+        """Return the state that custom training code had stored for each client at the end of `round`.
+
+        Newly written states become permanent if they belong to `round` or an earlier round. Otherwise, they are
+        discarded.
+        """
         self.commit_or_roll_back(round)
         return self._committed
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the clients' committed states to the checkpoint file `<folder>/<stem>.states.npz`."""
+        """Write the clients' custom training states to the checkpoint file `<folder>/<stem>.states.npz`.
+
+        Only states that have been made permanent (committed) are written.
+        """
         assert not self._pending, "`commit_or_roll_back` must be called before `save`"
-        save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._committed, "")))
+        save_arrays(folder / f"{stem}.states.npz", dict(_pack_client_states_into_arrays(self._committed, "")))
 
     def load(self, folder: Path, stem: str, round: int) -> None:
         """Replace all clients' states with those in the checkpoint file that `save` wrote after `round`."""
         with np.load(folder / f"{stem}.states.npz", allow_pickle=False) as arrays:
-            self._committed, self._pending, self._round = _unpack_states(arrays, ""), {}, round
+            self._committed, self._pending, self._round = _unpack_client_states_from_arrays(arrays, ""), {}, round
 
     def clear(self) -> None:
-        """Remove the states of all clients."""
+        """Remove the states that custom training code has stored for all clients."""
         self._committed, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> Arrays:
-        """Return the clients' committed states and pending writes as NumPy arrays for `load_snapshot`."""
+        """Export all clients' custom training states as NumPy arrays, from which `load_snapshot` can restore them.
+
+        This includes the states written in the current round, which are not yet permanent.
+        """
         head = {"round": np.array([self._round], np.int64)}
-        return head | dict(_pack_states(self._committed, "")) | dict(_pack_states(self._pending, "pending_"))
+        return (
+            head
+            | dict(_pack_client_states_into_arrays(self._committed, ""))
+            | dict(_pack_client_states_into_arrays(self._pending, "pending_"))
+        )
 
     def load_snapshot(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Replace all clients' states, including pending writes, with the arrays that `snapshot` returned."""
+        """Restore all clients' custom training states, including the current round's, from the arrays of `snapshot`."""
         self._round = int(snapshot["round"][0])
-        self._committed, self._pending = _unpack_states(snapshot, ""), _unpack_states(snapshot, "pending_")
+        self._committed, self._pending = (
+            _unpack_client_states_from_arrays(snapshot, ""),
+            _unpack_client_states_from_arrays(snapshot, "pending_"),
+        )
 
 
-def _pack_states(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+def _pack_client_states_into_arrays(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
     ids = sorted(states)
     yield f"{prefix}ids", np.array(ids, np.int64)
     yield f"{prefix}ends", np.cumsum([len(states[client]) for client in ids], dtype=np.int64)
     yield f"{prefix}bytes", np.frombuffer(b"".join(states[client] for client in ids), np.uint8)
 
 
-def _unpack_states(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
+def _unpack_client_states_from_arrays(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
     ids, ends, data = (arrays[f"{prefix}{name}"] for name in ("ids", "ends", "bytes"))
     joined = data.tobytes()
     offsets = [0, *ends.tolist()]

@@ -56,12 +56,14 @@ class UserClassTrainingFactory:
     codec: Codec | None = None
     recorded_scalars: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
-    def open(self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int) -> _LoadedTraining:
+    def open(
+        self, model: FlatVectorModule, data: ClientData, work: LocalTrainingConfig, seed: int
+    ) -> _UserTrainingAdapter:
         """Create an instance of the user's training class, and wrap it so that it can train this model on this data."""
         if self.config.sends_scalars and model.layout.buffers.size:
             text = "this method sends scalars instead of a model, so it cannot send this model's buffers"
             raise ScenarioError(f"client.work: {text}; set model.buffers: frozen")
-        return _LoadedTraining(
+        return _UserTrainingAdapter(
             self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded_scalars
         )
 
@@ -106,7 +108,7 @@ class ClientBatches:
         with torch.no_grad():
             self._model.write_parameters(params)
             output = self._model.module(x)
-            if isinstance(self._source, _QuadraticSource):
+            if isinstance(self._source, _QuadraticExampleSource):
                 # y holds the curvatures, and the output is the squared distance.
                 return float((0.5 * y * output).mean())
             assert self._model.loss is not None, "a run has a loss"
@@ -119,7 +121,7 @@ class ClientBatches:
         return data_loading.iterate_client_batches(self._source, self._ids, self._batches, 0, self._augment)
 
 
-class _QuadraticSource:
+class _QuadraticExampleSource:
     """Presents a quadratic problem as training examples: x is a client's optimum (its center), and y its curvature."""
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
@@ -132,13 +134,13 @@ class _QuadraticSource:
     def gather_examples(
         self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]
     ) -> tuple[Tensor, Tensor]:
-        """Return the centers and curvatures of the given clients as examples (x, y)."""
+        """Return clients' quadratic objectives as training examples: x is the optimum, and y the curvature."""
         x = self._data.rows(clients, positions).x
         curvature = np.broadcast_to(self._data.curvature[clients, None].astype(np.float32), positions.shape)
         return copy_to_tensor(x, self._device), copy_to_tensor(np.ascontiguousarray(curvature), self._device)
 
 
-class _LoadedTraining:
+class _UserTrainingAdapter:
     """Wraps an instance of the user's training class: calls it for each client, and validates what it returns."""
 
     def __init__(
@@ -155,7 +157,7 @@ class _LoadedTraining:
         self._user_object, self._model, self._work, self._seed = user_object, model, work, seed
         self._source: ExampleSource
         if isinstance(data, QuadraticData):
-            self._source = _QuadraticSource(data, model.device)
+            self._source = _QuadraticExampleSource(data, model.device)
         else:
             self._source = create_example_source(data, model.device)
         self._location = locate_definition(user_object.train)
@@ -169,7 +171,7 @@ class _LoadedTraining:
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.read_buffers()
         if self._recorded is not None:
-            return self._replay_recorded_scalars(client, round, batches, params)
+            return self._rebuild_update_from_recording(client, round, batches, params)
         client_state = None if state is None else deserialize_state(state, str(self._model.device))
         optional: dict[str, object] = {CLIENT_ARGUMENT: client} if CLIENT_ARGUMENT in self._optional_arguments else {}
         if SHARED_ARGUMENT in self._optional_arguments:
@@ -180,11 +182,13 @@ class _LoadedTraining:
             returned = self._user_object.train(
                 self._model.module, batches, params.copy(), round, generator, client_state, **optional
             )
-        result = self._convert_result(returned, batches, params, buffers)
+        result = self._convert_user_training_result(returned, batches, params, buffers)
         if returned.scalars is None:
             return result
-        decoded = self._decode_scalars(returned.scalars, client, round)
-        return replace(result, delta=self._rebuild_delta(decoded, client, round, batches, params), scalars=decoded)
+        decoded = self._validate_and_compress_scalars(returned.scalars, client, round)
+        return replace(
+            result, delta=self._rebuild_delta_from_scalars(decoded, client, round, batches, params), scalars=decoded
+        )
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
         """Return the model that the user's `personalize` builds from the global model and a client's state."""
@@ -227,11 +231,12 @@ class _LoadedTraining:
             raise PluginError(format_error(end)) from end
         except Exception as error:
             raise PluginError(
-                format_error(error) + self._build_batch_norm_hint(client, error), wrap_user_error("", error).details
+                format_error(error) + self._build_batch_norm_error_hint(client, error),
+                wrap_user_error("", error).details,
             ) from error
 
-    def _build_batch_norm_hint(self, client: int, error: Exception) -> str:
-        """Return a hint to append if the error comes from batch normalization on a last batch of one example."""
+    def _build_batch_norm_error_hint(self, client: int, error: Exception) -> str:
+        """Return advice to add to a training error if batch normalization failed on a last batch of one example."""
         work, count = self._work, int(self._source.example_counts[client])
         has_batch_of_one = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
         return (
@@ -240,9 +245,12 @@ class _LoadedTraining:
             else ""
         )
 
-    def _decode_scalars(self, returned: Any, client: int, round: int) -> npt.NDArray[np.float32]:
-        """Validate the scalars that a client sends instead of an update, and apply the uplink compression to them."""
-        values = _convert_to_array(returned)
+    def _validate_and_compress_scalars(self, returned: Any, client: int, round: int) -> npt.NDArray[np.float32]:
+        """Validate the few numbers that a client sends instead of an update, as in zeroth-order training.
+
+        Return them as the server decodes them after compression.
+        """
+        values = _convert_to_numpy_array(returned)
         if values is None or values.ndim != 1 or not callable(getattr(self._user_object, "restore", None)):
             raise PluginError(
                 f"{self._location}: to send scalars instead of an update, return them as a 1-D array, and "
@@ -250,7 +258,10 @@ class _LoadedTraining:
             )
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():
-            raise PluginNonFiniteError(f"{self._location}: returned scalars that are not finite: {sent.tolist()[:8]}")
+            raise PluginNonFiniteError(
+                f"{self._location}: `train` returned scalars that are not finite (NaN or infinity) in place of "
+                f"an update: {sent.tolist()[:8]}"
+            )
         if self._codec is None or not len(sent):
             return sent
         decoded: npt.NDArray[np.float32] = self._codec.compress(
@@ -258,30 +269,33 @@ class _LoadedTraining:
         )
         return decoded
 
-    def _rebuild_delta(
+    def _rebuild_delta_from_scalars(
         self, scalars: npt.NDArray[np.float32], client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> npt.NDArray[np.float32]:
-        """Call the user's `restore` method to rebuild a client's full update from the few scalars that it sent."""
+        """Call the user's `restore` method, which rebuilds an update from the few numbers that a client sent."""
         with self._guard_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
             delta = self._user_object.restore(scalars, params, batches.lr, self._make_random_generator(client, round))
         return self._model.require_finite(self._convert_to_delta(delta, params), self._location)
 
-    def _replay_recorded_scalars(
+    def _rebuild_update_from_recording(
         self, client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> CustomResult:
-        """Rebuild a client's update from the scalars that it sent in an earlier, recorded run, without training."""
+        """Rebuild a client's update without training, from the numbers that an earlier run recorded for it.
+
+        This applies to methods such as zeroth-order training, whose clients send a few scalars instead of an update.
+        """
         assert self._recorded is not None, "called only when a run is replayed"
         decoded = self._recorded.get((round, client))
         if decoded is None:
             raise PluginError(
-                f"the recorded run has no scalars from client {client} in round {round}, so its update cannot be "
-                "replayed"
+                f"cannot replay round {round}: the run's scalars.csv lacks the numbers that client {client} sent in "
+                "place of its update; restore the complete file, or remove --replay-scalars to train again"
             )
-        delta = self._rebuild_delta(decoded, client, round, batches, params)
+        delta = self._rebuild_delta_from_scalars(decoded, client, round, batches, params)
         return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=decoded)
 
-    def _convert_result(
+    def _convert_user_training_result(
         self, returned: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
     ) -> CustomResult:
         """Validate the return value of the user's `train` method, and convert it to a `CustomResult`.
@@ -305,7 +319,9 @@ class _LoadedTraining:
         )
         return CustomResult(
             delta,
-            self._read_buffers(returned.delta, delta, batches, params, buffers) if len(buffers) else buffers,
+            self._read_trained_model_buffers(returned.delta, delta, batches, params, buffers)
+            if len(buffers)
+            else buffers,
             len(batches),
             batches.examples,
             convert_metrics(returned.metrics, self._location),
@@ -322,13 +338,13 @@ class _LoadedTraining:
             return self._model.load_state_dict(named, self._location, "the returned module's") - params
         if isinstance(returned, Mapping):
             return self._flatten_named_tensors(returned, layout.names, layout.shapes)
-        values = _convert_to_array(returned)
+        values = _convert_to_numpy_array(returned)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(returned).__name__}" if values is None else f"shape {values.shape}"
             raise PluginError(f"{self._location}: the returned update must have shape ({layout.size},), got {got}")
         return values.astype(np.float32)
 
-    def _read_buffers(
+    def _read_trained_model_buffers(
         self,
         returned: Any,
         delta: npt.NDArray[np.float32],
@@ -374,7 +390,7 @@ class _LoadedTraining:
         """Concatenate the named tensors of an update into one vector, checking their shapes."""
         parts = []
         for name, shape in zip(names, shapes, strict=True):
-            values = _convert_to_array(named.get(name))
+            values = _convert_to_numpy_array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
                 raise PluginError(f"{self._location}: in the returned update, {name} {got}; expected shape {shape}")
@@ -382,7 +398,7 @@ class _LoadedTraining:
         return np.concatenate(parts)
 
 
-def _convert_to_array(value: Any) -> npt.NDArray[Any] | None:
+def _convert_to_numpy_array(value: Any) -> npt.NDArray[Any] | None:
     """Convert a numeric tensor or array to a NumPy array. Return None for any other value."""
     if isinstance(value, Tensor):
         value = value.detach().cpu()

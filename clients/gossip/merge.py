@@ -62,7 +62,7 @@ class TensorSlices:
 
     @property
     def models_per_block(self) -> int:
-        """The number of models to process at a time so that their float64 copies fit in the CPU cache."""
+        """The number of gossip clients' models to process at a time, so that float64 copies fit in the CPU cache."""
         return max(1, _GROUP_ENTRIES // max(1, self.size))
 
 
@@ -75,7 +75,7 @@ class TensorMoments:
 
 
 def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
-    """Compute the mean and the variance of each selected tensor in each model. `models` has one row per model.
+    """Compute the mean and variance of the entries of each given parameter tensor, for each row of `models`.
 
     A variance that is only rounding error is set to zero.
     """
@@ -143,22 +143,25 @@ def merge_models(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices
     for first in range(0, len(rows), tensors.models_per_block):
         group = rows[first : first + tensors.models_per_block]
         for index, row in enumerate(group):
-            _write_weighted_average(row, as_float64, averages[index])
+            _write_weighted_model_average(row, as_float64, averages[index])
         block = slice(first, first + len(group))
         means = np.array([np.einsum("i,il->l", row.weights, row.means) for row in group])
         targets = np.array([np.einsum("i,il->l", row.variance_weights, row.variances) for row in group])
         copied = np.array([bool((row.weights == 1.0).any()) for row in group])
         for k, part in enumerate(tensors.slices):
             tensor = averages[: len(group), part]
-            statistics = _restore_variance(tensor, means[:, k], targets[:, k], copied, correct=correct)
+            statistics = _restore_tensor_variance(tensor, means[:, k], targets[:, k], copied, correct=correct)
             for array, values in zip(result, statistics, strict=True):
                 array[block, k] = values
         out[block] = averages[: len(group)]
     return MergeStatistics(*result)
 
 
-def _write_weighted_average(row: MergeInputs, as_float64: Matrix, average: Vector) -> None:
-    """Write the weighted average of the models into `average`. They are added in the order in which they are listed."""
+def _write_weighted_model_average(row: MergeInputs, as_float64: Matrix, average: Vector) -> None:
+    """Write the weighted average of a gossip client's own and received models into `average`.
+
+    The models are added in the order in which they are listed.
+    """
     full_weight = np.flatnonzero(row.weights == 1.0)
     if len(full_weight):
         average[:] = row.models[full_weight[0]]  # the others have weight 0, and 0 * inf would be NaN
@@ -168,12 +171,13 @@ def _write_weighted_average(row: MergeInputs, as_float64: Matrix, average: Vecto
     np.einsum("i,ij->j", row.weights, as_float64[: len(row.models)], out=average)
 
 
-def _restore_variance(
+def _restore_tensor_variance(
     averages: Matrix, mean: Vector, target: Vector, copied: npt.NDArray[np.bool_], *, correct: bool
 ) -> tuple[npt.NDArray[Any], ...]:
-    """Measure the variance of one tensor in several averaged models and, with `correct`, restore it in place.
+    """Measure the variance of one parameter tensor's entries after gossip averaging, for several clients.
 
-    Return the fields of `MergeStatistics` for this tensor.
+    Averaging shrinks this variance. With `correct`, the tensor is rescaled in place to the variance `target`. Return
+    the fields of `MergeStatistics` for this tensor.
     """
     centered = averages - mean[:, None]
     variance = np.einsum("ij,ij->i", centered, centered) / averages.shape[1]

@@ -80,8 +80,8 @@ _ModelWithMoments = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 
 
 @dataclass
-class _StoredModel:
-    """A neighbor's model that arrives with a delay, stored until it is averaged. `uses` counts the pending averages."""
+class _DelayedNeighborModel:
+    """A gossip neighbor's model that arrives with a delay. `uses` counts the averages that will still include it."""
 
     model: Models
     means: npt.NDArray[np.float64]
@@ -90,8 +90,8 @@ class _StoredModel:
 
 
 @dataclass(frozen=True)
-class _UndoRecord:
-    """The state of some clients before they trained in `round`, kept so that the round can be undone."""
+class _RoundRollbackState:
+    """The state of some gossip clients before they trained in `round`, kept so that the round can be undone."""
 
     round: int
     indices: Ids
@@ -118,28 +118,28 @@ class GossipNode:
         self.clients = np.arange(index, plan.num_clients, plan.num_nodes)
         self.tensors = TensorSlices.from_layout(trainer.layout, plan.tensors)
         self._measures_variance = plan.restores_variance or plan.reports_variance
-        self._reset()
+        self._reset_client_models()
 
-    def _reset(self) -> None:
-        """Reset the clients' models and optimizer states to their values before round 1."""
+    def _reset_client_models(self) -> None:
+        """Reset the gossip clients' models and optimizer states to their values before round 1."""
         if self.settings.has_common_start:
             self.models: Models = np.tile(self.trainer.create_initial_model(), (len(self.clients), 1))
         else:
             self.models = np.stack([self.trainer.create_initial_model(int(client)) for client in self.clients])
         self.optimizer_state: Models | None = None
         self.completed_rounds = np.zeros(len(self.clients), np.int64)
-        self.inbox: dict[tuple[int, int], _StoredModel] = {}
-        self.moments = self._compute_moments(self.models)
+        self.inbox: dict[tuple[int, int], _DelayedNeighborModel] = {}
+        self.moments = self._compute_tensor_moments(self.models)
         self._stale = np.zeros(len(self.clients), bool)
-        self._undo_record: _UndoRecord | None = None
+        self._undo_record: _RoundRollbackState | None = None
 
-    def _compute_moments(self, models: Models) -> TensorMoments:
+    def _compute_tensor_moments(self, models: Models) -> TensorMoments:
         if self._measures_variance:
             return compute_moments(models, self.tensors)
         zeros = np.zeros((len(models), len(self.tensors.slices)))
         return TensorMoments(zeros, zeros.copy())
 
-    def _find_indices(self, clients: Ids) -> Ids:
+    def _find_local_client_indices(self, clients: Ids) -> Ids:
         return clients // self.settings.num_nodes
 
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
@@ -147,19 +147,19 @@ class GossipNode:
 
         Return a report for the main process, the IDs of the clients that succeeded, and their trained models.
         """
-        indices = self._find_indices(clients)
+        indices = self._find_local_client_indices(clients)
         starts, optimizer_state = (
             self.models[indices],
             None if self.optimizer_state is None else self.optimizer_state[indices],
         )
         measured = self.moments.variances[indices]
-        self._undo_record = _UndoRecord(
+        self._undo_record = _RoundRollbackState(
             round, indices, starts, 0.0 if optimizer_state is None else optimizer_state, self.completed_rounds, measured
         )
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
         def store_lane(lane: LaneResult) -> None:
-            rows = self._find_indices(lane.clients)
+            rows = self._find_local_client_indices(lane.clients)
             self.models[rows, : lane.deltas.shape[1]] += lane.deltas
             if lane.buffers is not None:
                 self.models[rows, lane.deltas.shape[1] :] = lane.buffers
@@ -179,18 +179,18 @@ class GossipNode:
             round,
             optimizer_state,
             timeout_s=self.timeout_s,
-            build_adjustments=self._build_adjustments if self.trainer.carries_batches else None,
+            build_adjustments=self._build_training_adjustments if self.trainer.carries_batches else None,
         ).run(store_lane)
         self.completed_rounds = completed_rounds
         succeeded = np.concatenate(delivered)
-        rows = self._find_indices(succeeded)
+        rows = self._find_local_client_indices(succeeded)
         report: dict[str, Any] = {
             "statistics": outcome.statistics,
             "failures": [[f.client, f.kind, f.text] for f in outcome.failures],
         }
         variances_before = self.moments.variances[rows]
         trained_models = self.models if len(rows) == len(self.models) else self.models[rows]
-        fresh = self._compute_moments(trained_models)
+        fresh = self._compute_tensor_moments(trained_models)
         self.moments.means[rows], self.moments.variances[rows] = fresh.means, fresh.variances
         self._stale[rows] = False
         if self.settings.reports_variance:
@@ -198,12 +198,12 @@ class GossipNode:
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
         return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
 
-    def _build_adjustments(self, clients: Ids) -> TrainingAdjustments:
+    def _build_training_adjustments(self, clients: Ids) -> TrainingAdjustments:
         """Tell local training how many rounds each client has completed, so that it can resume its shuffled data.
 
         This is needed for `client.carry_batches`.
         """
-        return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_indices(clients)])
+        return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_local_client_indices(clients)])
 
     def merge(
         self, round: int, rows: MixingRows, delayed: tuple[Ids, Ids], published: PublishedByNode
@@ -219,17 +219,17 @@ class GossipNode:
         published : the models trained in this round, by node.
         """
         self._undo_record = None  # From here on, the round cannot be undone.
-        self._refresh_moments(rows)
-        inputs = [self._collect_merge_inputs(round, rows, k, published) for k in range(len(rows.clients))]
+        self._refresh_tensor_moments(rows)
+        inputs = [self._collect_models_to_average(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(inputs), self.tensors.size), np.float32)
         tensors = self.tensors if self._measures_variance else TensorSlices((), (), self.tensors.size)
         merged = merge_models(inputs, out, tensors, correct=self.settings.restores_variance)
-        self._prune_inbox(round, rows)
+        self._delete_unneeded_delayed_models(round, rows)
         for sender, uses in zip(*(part.tolist() for part in delayed), strict=True):
             # Copy the rows, because a view would keep all models of the sender's node in memory.
             model, means, variances = (row.copy() for row in self._find_published_model(sender, published))
-            self.inbox[round, sender] = _StoredModel(model, means, variances, uses)
-        indices = self._find_indices(rows.clients)
+            self.inbox[round, sender] = _DelayedNeighborModel(model, means, variances, uses)
+        indices = self._find_local_client_indices(rows.clients)
         layout = self.trainer.layout
         if layout.buffers.local:
             out[:, layout.size :] = self.models[indices, layout.size :]  # Local buffers are not averaged.
@@ -241,18 +241,20 @@ class GossipNode:
         if self._measures_variance:
             self.moments.variances[indices] = merged.variance_after
             self._stale[indices] = True
-        return self._summarize_merge(merged) if self._measures_variance else {"merged": len(inputs)}
+        return self._summarize_merge_variances(merged) if self._measures_variance else {"merged": len(inputs)}
 
-    def _refresh_moments(self, rows: MixingRows) -> None:
+    def _refresh_tensor_moments(self, rows: MixingRows) -> None:
         """Recompute the mean and variance of each tensor for the clients whose models changed by averaging."""
-        receivers = self._find_indices(rows.clients)
+        receivers = self._find_local_client_indices(rows.clients)
         stale = receivers[self._stale[receivers]]
         if self._measures_variance and len(stale):
             fresh = compute_moments(self.models[stale], self.tensors)
             self.moments.means[stale], self.moments.variances[stale] = fresh.means, fresh.variances
             self._stale[stale] = False
 
-    def _collect_merge_inputs(self, round: int, rows: MixingRows, k: int, published: PublishedByNode) -> MergeInputs:
+    def _collect_models_to_average(
+        self, round: int, rows: MixingRows, k: int, published: PublishedByNode
+    ) -> MergeInputs:
         entries = slice(rows.starts[k], rows.starts[k + 1])
         received = [
             self._find_sender_model(round, int(rows.clients[k]), sender, sent, published)
@@ -281,7 +283,7 @@ class GossipNode:
         row = int(np.searchsorted(publication.clients, sender))
         return publication.models[row], publication.means[row], publication.variances[row]
 
-    def _prune_inbox(self, round: int, rows: MixingRows) -> None:
+    def _delete_unneeded_delayed_models(self, round: int, rows: MixingRows) -> None:
         """Delete the stored copies of delayed neighbor models that no client needs any more."""
         used = (rows.sent != round) & (rows.senders != rows.receivers)
         for key in zip(rows.sent[used].tolist(), rows.senders[used].tolist(), strict=True):
@@ -289,7 +291,7 @@ class GossipNode:
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _summarize_merge(self, merged: MergeStatistics) -> dict[str, Any]:
+    def _summarize_merge_variances(self, merged: MergeStatistics) -> dict[str, Any]:
         return {
             "merged": len(merged.variance_after),
             "variance_merged": merged.variance_after.sum(axis=0).tolist(),
@@ -308,7 +310,7 @@ class GossipNode:
     def evaluate_models(
         self, clients: Ids, published: Mapping[int, ModelSum]
     ) -> tuple[dict[str, Any], dict[str, Vector]]:
-        """Evaluate the models of some clients. Return a report and each metric as an array over these clients.
+        """Evaluate the own models of some gossip clients. Return a report, and each metric with one value per client.
 
         The report holds the summed squared distance of this node's models from the mean model. Node 0 also evaluates
         the mean model.
@@ -321,7 +323,7 @@ class GossipNode:
         for model in self.models:
             difference = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
             distance += float(np.einsum("i,i->", difference, difference))
-        scores = [self.evaluator.evaluate(self.models[row]) for row in self._find_indices(clients)]
+        scores = [self.evaluator.evaluate(self.models[row]) for row in self._find_local_client_indices(clients)]
         report: dict[str, Any] = {"distance": distance}
         if self.index == 0:
             report["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
@@ -359,7 +361,7 @@ class GossipNode:
 
     def restore(self, folder: Path | None, round: int) -> None:
         """Load the gossip clients' state from a checkpoint folder. Without a folder, reset it to before round 1."""
-        self._reset()
+        self._reset_client_models()
         if folder is None:
             return
         with np.load(folder / f"node-{self.index}.npz", allow_pickle=False) as arrays:
@@ -368,9 +370,9 @@ class GossipNode:
             self.completed_rounds = arrays.get("taken", self.completed_rounds)
             # Use the saved variances. After a merge they equal the target, and recomputing them would round
             # differently.
-            self.moments = TensorMoments(self._compute_moments(self.models).means, arrays["variances"])
+            self.moments = TensorMoments(self._compute_tensor_moments(self.models).means, arrays["variances"])
             self._stale[:] = True
             if "waiting" in arrays:
                 models, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))
                 for row, (sent, sender, uses) in enumerate(arrays["waiting"].tolist()):
-                    self.inbox[sent, sender] = _StoredModel(models[row], means[row], variances[row], uses)
+                    self.inbox[sent, sender] = _DelayedNeighborModel(models[row], means[row], variances[row], uses)

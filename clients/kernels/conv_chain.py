@@ -81,7 +81,7 @@ class _UnsupportedModuleError(Exception):
     """The module uses an operation that the `convolution` kernel does not support."""
 
 
-class _RejectTensorsMode(TorchFunctionMode):
+class _AbortTracingOnTensorUse(TorchFunctionMode):
     """Aborts the tracing of a module if its forward pass uses a real tensor, such as a buffer, outside a layer.
 
     torch.fx does not record such an operation, so the traced layers would never update a counter or clamp a weight.
@@ -94,7 +94,10 @@ class _RejectTensorsMode(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Run a PyTorch call that has no tensor among its arguments, and abort the tracing for any other call."""
+        """Abort torch.fx tracing if the model passes a real tensor, such as a buffer, to a PyTorch call.
+
+        Calls without a tensor argument run as usual.
+        """
         for value in (*args, *(kwargs or {}).values()):
             if any(isinstance(item, Tensor) for item in (value if isinstance(value, list | tuple) else [value])):
                 raise _UnsupportedModuleError
@@ -140,32 +143,32 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
     uses fixed random weights and inputs, so that all processes come to the same conclusion.
     """
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
-    if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module) or is_unsafe_in_channels_last(module):
+    if owners - {nn.Linear} != {nn.Conv2d} or _has_pytorch_hooks(module) or is_unsafe_in_channels_last(module):
         return None
     with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
         generators.seed_from_key(_TRIAL_SEED)
         for weight in list_trainable_parameters(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
-            return _build_chain(module, torch.rand((_TRIAL_EXAMPLES, *input_shape)))
+            return _build_layer_chain(module, torch.rand((_TRIAL_EXAMPLES, *input_shape)))
         except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
             if is_allocation_error(error):
                 raise
             return None
 
 
-def _build_chain(module: nn.Module, x: Tensor) -> LayerChain:
+def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
     """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
     generators.seed_from_key(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
     generators.seed_from_key(_TRIAL_SEED)
-    with _RejectTensorsMode():
+    with _AbortTracingOnTensorUse():
         graph = trace(module)
-    reader = _GraphReader(module, graph)
+    reader = _FxGraphTranslator(module, graph)
     if generators.has_drawn_since_seeding(_TRIAL_SEED):  # The graph holds the outcome of a draw as a constant.
         raise _UnsupportedModuleError
     reader.run(x.clone())
-    chain = _reorder_layers(reader.layers, reader.images, list_trainable_parameters(module))
+    chain = _reorder_layers_for_speed(reader.layers, reader.images, list_trainable_parameters(module))
     generators.seed_from_key(_TRIAL_SEED)
     output, _ = chain.forward(
         x, PassState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
@@ -176,7 +179,7 @@ def _build_chain(module: nn.Module, x: Tensor) -> LayerChain:
     return chain
 
 
-def _has_hooks(module: nn.Module) -> bool:
+def _has_pytorch_hooks(module: nn.Module) -> bool:
     """Return whether a layer or a parameter has a PyTorch hook, which the hand-written passes would not call."""
     kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
@@ -185,7 +188,7 @@ def _has_hooks(module: nn.Module) -> bool:
     return on_layers or any(weight._backward_hooks for weight in module.parameters())
 
 
-class _GraphReader(fx.Interpreter):
+class _FxGraphTranslator(fx.Interpreter):
     """Runs a module's torch.fx graph, and translates each operation into a layer with a hand-written backward pass.
 
     `images` holds the input shape (channels, height, width) of each convolution, by the index of its weight.
@@ -199,7 +202,7 @@ class _GraphReader(fx.Interpreter):
         self._last: fx.Node | None = None
 
     def run_node(self, n: fx.Node) -> Any:
-        """Run one operation of the torch.fx graph, and append the layers that implement it to `layers`."""
+        """Run one operation of a model's torch.fx graph, and record the hand-written layers that can replace it."""
         result = super().run_node(n)
         tensors = [node for node in n.all_input_nodes if isinstance(self.env[node], Tensor)]
         if not isinstance(result, Tensor):  # Arithmetic on sizes is allowed, because only a reshape can use it.
@@ -252,18 +255,18 @@ class _GraphReader(fx.Interpreter):
         elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _is_2x2_pooling(node, part, mean=kind in _MEAN_POOL):
             yield Pool2x2(mean=kind in _MEAN_POOL)
         elif kind in _INCREASING | _ELEMENTWISE:
-            yield AutogradLayer(part or _bind_arguments(node), elementwise=True, increasing=kind in _INCREASING)
+            yield AutogradLayer(part or _bind_fx_node_arguments(node), elementwise=True, increasing=kind in _INCREASING)
         elif kind in _MAX_POOL | _MEAN_POOL | _ADAPTIVE_POOL or (
             kind in _SOFTMAX and _is_softmax_per_example(node, part, x)
         ):
-            yield AutogradLayer(part or _bind_arguments(node))
+            yield AutogradLayer(part or _bind_fx_node_arguments(node))
         elif kind not in _NO_OPS:
             raise _UnsupportedModuleError
 
     def _mark_parameter_used(self, weight: Tensor) -> int:
-        """Return the index of a trainable parameter and mark it as used.
+        """Record that the traced model uses a trainable parameter, and return the parameter's index.
 
-        A frozen or reused parameter aborts tracing.
+        Tracing is aborted if the parameter is frozen or was used before.
         """
         if id(weight) not in self._unused:
             raise _UnsupportedModuleError
@@ -271,7 +274,10 @@ class _GraphReader(fx.Interpreter):
 
 
 def _read_layer_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dict[str, Any]:
-    """Return the options of a layer or of a function call. `defaults` must be in the order of the arguments."""
+    """Return the options, such as the stride, of a traced `nn.Module` layer or `torch.nn.functional` call.
+
+    `defaults` names the options and their default values, in the order of the function's arguments.
+    """
     if part is not None:
         return {name: getattr(part, name) for name in defaults}
     return {**defaults, **dict(zip(defaults, node.args[1:], strict=False)), **node.kwargs}
@@ -293,15 +299,17 @@ def _is_softmax_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) ->
     return x.ndim == 2 if axis is None else bool(axis % x.ndim)
 
 
-def _bind_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
+def _bind_fx_node_arguments(node: fx.Node) -> Callable[[Tensor], Tensor]:
     """Return a torch.fx operation as a function of its input tensor, with all its other arguments fixed."""
     function = getattr(Tensor, node.target) if isinstance(node.target, str) else node.target
     arguments, keywords = node.args[1:], dict(node.kwargs)
     return lambda x: function(x, *arguments, **keywords)
 
 
-def _reorder_layers(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> LayerChain:
-    """Reorder the layers so that max pooling comes early, and choose each convolution's fastest implementation.
+def _reorder_layers_for_speed(
+    layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]
+) -> LayerChain:
+    """Speed up a convolutional network: move max pooling early, and choose each convolution's fastest implementation.
 
     The choice depends only on shapes.
     """
@@ -329,22 +337,22 @@ def _commutes_with_max_pool(layer: Layer) -> bool:
     return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.increasing)
 
 
-def _is_elementwise(layer: Layer) -> bool:
+def _is_elementwise_layer(layer: Layer) -> bool:
     return isinstance(layer, ConvolutionBias | Relu) or (isinstance(layer, AutogradLayer) and layer.elementwise)
 
 
 def _choose_fastest_convolution(
     layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor
 ) -> list[Layer]:
-    """Replace a convolution layer with its fastest implementation, and return the network's layers from there on.
+    """Replace a convolution layer with its fastest implementation, and return it followed by the remaining layers.
 
-    `rest` holds the layers that follow the convolution. A pooling layer among them may be fused with it.
+    `rest` holds the layers after the convolution. A pooling layer among them may be fused with it.
     """
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_sides(image):
         return [WinogradConvolution(layer.weight), *rest]
-    between = next((depth for depth, other in enumerate(rest) if not _is_elementwise(other)), None)
+    between = next((depth for depth, other in enumerate(rest) if not _is_elementwise_layer(other)), None)
     if between is None or not isinstance(pool := rest[between], Pool2x2):
         return [layer, *rest]
     filters, channels, height, width = weight.shape

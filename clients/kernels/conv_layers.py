@@ -93,7 +93,7 @@ class ConvolutionBias:
     weight: int
 
     def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
-        """Add the bias, and return the output and the backward function."""
+        """Add a convolution's bias to its output. Return the result and a function that runs the backward pass."""
         bias = state.weights[self.weight].view(*state.lane_shape, 1, -1, 1, 1)
 
         def backward(error: Tensor) -> Tensor:
@@ -115,7 +115,7 @@ class Relu:
 
 @dataclass(frozen=True)
 class Dropout:
-    """Dropout of single entries, or of whole `channels`. It draws the same mask as PyTorch does in a plain module."""
+    """A dropout layer that drops single entries, or whole `channels`, with the same random masks as PyTorch's own."""
 
     p: float
     channels: bool = False
@@ -134,7 +134,7 @@ class Reshape:
     shape: tuple[int, ...]
 
     def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
-        """Reshape the examples, and return the output and the backward function."""
+        """Reshape each example of a batch. Return the result and a function that runs the backward pass."""
         # The copy restores the memory order of `x`, in which the earlier layers are fastest.
         return x.reshape(*state.lane_shape, -1, *self.shape), lambda error: torch.empty_like(x).copy_(
             error.reshape(x.shape)
@@ -153,7 +153,7 @@ class AutogradLayer:
     increasing: bool = False
 
     def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
-        """Apply the function, and return the output and the backward function."""
+        """Apply the wrapped PyTorch operation to a batch. Return its output and its backward function."""
         if not state.training:
             return self.apply(x.clone() if self.elementwise else x), lambda error: error
         with torch.inference_mode(mode=False):
@@ -332,7 +332,10 @@ class WindowConvolution:
         self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
     def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
-        """Return the four convolution outputs of each 2x2 pooling window, and the backward function."""
+        """Convolve the images, and group the outputs by the 2x2 window in which the next pooling layer combines them.
+
+        Return the grouped outputs and a function that runs the backward pass.
+        """
         index, lane, examples = self._convolution.weight, state.lane_shape, x.shape[-4]
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
@@ -357,17 +360,23 @@ class WindowConvolution:
 
 @dataclass(frozen=True)
 class WindowPool:
-    """Completes the 2x2 pooling after a `WindowConvolution`: it takes the maximum or `mean` of each window's values."""
+    """A 2x2 max or average (`mean`) pooling layer for convolution outputs that are already grouped by pooling window.
+
+    `WindowConvolution` produces its outputs in this form.
+    """
 
     mean: bool = False
 
     def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
-        """Pool each window's four outputs, and return the result and the backward function."""
+        """Finish 2x2 pooling: reduce the four convolution outputs in each pooling window to their maximum or mean.
+
+        Return the pooled images and a function that runs the backward pass.
+        """
         (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane_shape)
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples
         x, strides = (
-            _ensure_strides(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
+            _ensure_memory_strides(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
             (*[size] * len(state.lane_shape), *inner),
         )
         if self.mean or not state.training:
@@ -379,7 +388,7 @@ class WindowPool:
         y, indices = _max_pool_2x2(image)
 
         def backward(error: Tensor) -> Tensor:
-            error = _ensure_strides(error, strides).as_strided(y.shape, y.stride())
+            error = _ensure_memory_strides(error, strides).as_strided(y.shape, y.stride())
             return _backpropagate_max_pool(error, image, indices).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
@@ -389,13 +398,13 @@ BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, Window
 """The types of layers that can train several clients in one batched operation."""
 
 
-def _ensure_strides(x: Tensor, strides: tuple[int, ...]) -> Tensor:
+def _ensure_memory_strides(x: Tensor, strides: tuple[int, ...]) -> Tensor:
     """Return the tensor `x` with the given memory strides. It is copied only if its strides differ."""
     return x if x.stride() == strides else torch.empty_strided(x.shape, strides).copy_(x)
 
 
 def _pad_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
-    """Append `zeros` zeros along one axis of a four-dimensional tensor."""
+    """Pad a four-dimensional tensor with zeros at the end of one axis. `zeros` is the length of the padding."""
     return functional.pad(x, (0, 0) * (3 - axis) + (0, zeros)) if zeros else x
 
 
@@ -412,10 +421,10 @@ def is_unsafe_in_channels_last(module: nn.Module) -> bool:
     - A convolution with both stride and dilation along one axis ends the process on very narrow images.
     """
     layers = (part for part in module.modules() if isinstance(part, nn.Conv2d | nn.ConvTranspose2d))
-    return any(_is_unsafe_convolution(part.weight, part.stride, part.dilation) for part in layers)
+    return any(_may_crash_in_channels_last(part.weight, part.stride, part.dilation) for part in layers)
 
 
-def _is_unsafe_convolution(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
+def _may_crash_in_channels_last(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
     strides = as_pair(stride)
     overruns = max(strides) > 1 and set(weight.shape[2:]) == {1} and weight.shape[1] % 16 != 0
     return overruns or any(min(pair) > 1 for pair in zip(strides, as_pair(dilation), strict=True))
@@ -441,7 +450,7 @@ class UnsafeConvolutionDetector(TorchFunctionMode):
             last = ("dilation",) if func is torch.conv2d else ("output_padding", "groups", "dilation")
             arguments = dict(zip(("input", "weight", "bias", "stride", "padding", *last), args, strict=False))
             arguments |= kwargs or {}
-            self.has_unsafe_call |= _is_unsafe_convolution(
+            self.has_unsafe_call |= _may_crash_in_channels_last(
                 arguments["weight"], arguments.get("stride", 1), arguments.get("dilation", 1)
             )
         return func(*args, **(kwargs or {}))

@@ -57,30 +57,33 @@ class ConvolutionStepper:
         self._chain, self._loss = chain, CrossEntropy()
 
     def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
-        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
-        state = _begin_step(stacked.weights, stacked, update, lane=batch.x.shape[:1])
+        """Take one local training step of a convolutional network for several clients. Return their batch losses."""
+        state = _create_training_step_state(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
         losses, error = self._loss.compute_loss_and_gradient(logits, _NO_BIAS, batch.y, batch.example_weights)
-        _run_backward(passes, error)
-        _finish_step(state, stacked, update)
+        _run_layer_backward_passes(passes, error)
+        _apply_stored_gradients(state, stacked, update)
         return losses
 
 
-def _begin_step(
+def _create_training_step_state(
     weights: Sequence[Tensor], stacked: StackedParameters, update: StepSettings, lane: tuple[int, ...] = ()
 ) -> PassState:
-    """Create the state for one step's forward and backward pass. With plain SGD, linear layers update in place."""
+    """Create the object that holds a convolutional network's weights and gradients during one local training step.
+
+    With plain SGD, it tells linear layers to update their weights in place during the backward pass.
+    """
     return PassState(
         weights, sgd_rate=update.rate if update.is_plain_sgd and not stacked.shift else None, lane_shape=lane
     )
 
 
-def _run_backward(passes: list[BackwardFunction], error: Tensor) -> None:
+def _run_layer_backward_passes(passes: list[BackwardFunction], error: Tensor) -> None:
     while passes:  # Each pass that is done frees its activations.
         error = passes.pop()(error)
 
 
-def _finish_step(state: PassState, stacked: StackedParameters, update: StepSettings) -> None:
+def _apply_stored_gradients(state: PassState, stacked: StackedParameters, update: StepSettings) -> None:
     """Update the model's weights with the gradients that the hand-written backward pass has stored."""
     if state.sgd_rate is None:
         gradients = [state.gradients[index] for index in range(len(state.weights))]
@@ -105,17 +108,17 @@ class ConvolutionKernel(SequentialKernel):
         self._chain = chain
         self._is_random = self._loss.is_custom or chain.has_dropout
 
-    def _step(
+    def _take_optimizer_step(
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
-            return super()._step(stacked, update, x, y, key)
+            return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
             generators.seed_from_key(key)
-        state = _begin_step(self._weight_storage, stacked, update)
+        state = _create_training_step_state(self._weight_storage, stacked, update)
         with torch.inference_mode():
             loss = self._run_forward_and_backward(x, y, state)
-            _finish_step(state, stacked, update)
+            _apply_stored_gradients(state, stacked, update)
         return stacked, loss
 
     def _compute_gradients(
@@ -127,7 +130,10 @@ class ConvolutionKernel(SequentialKernel):
         return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
 
     def _run_forward_and_backward(self, x: Tensor, y: Tensor, state: PassState, share: Tensor = _ONE) -> Tensor:
-        """Run the forward and backward pass on a batch, and return its mean loss. Gradients are scaled by `share`."""
+        """Run a convolutional network's forward and backward pass on a batch, and return the mean loss.
+
+        The gradients are multiplied by `share`, the batch's weight in gradient accumulation.
+        """
         output, passes = self._chain.forward(x, state)
         if type(self._loss) is CrossEntropy:  # These are autograd's operations, without the cost of its engine.
             logs = output.log_softmax(1)
@@ -139,7 +145,7 @@ class ConvolutionKernel(SequentialKernel):
                 leaf = output.clone(memory_format=torch.contiguous_format).requires_grad_()
                 loss = self._loss.compute_batch_mean(leaf.clone(), y)  # A custom loss may modify its input.
                 (error,) = torch.autograd.grad(loss * share, leaf)
-        _run_backward(passes, error)
+        _run_layer_backward_passes(passes, error)
         return loss.detach().float()  # type: ignore[no-any-return]
 
 
@@ -151,7 +157,7 @@ class ConvolutionSpeedups:
     winograd: bool
 
     def describe(self) -> str:
-        """Describe the enabled speedups for the log. The result is empty if there are none."""
+        """Return a log text that names the enabled convolution speedups, such as channels-last, if there are any."""
         return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
 
     def convert_memory_format(self, x: Tensor) -> Tensor:

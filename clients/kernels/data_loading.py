@@ -70,7 +70,7 @@ class ReusableMatrix:
         self._rows = torch.empty((0, width), device=device)
 
     def get_rows(self, count: int) -> Tensor:
-        """Return a view of the buffer's first `count` rows. They may still hold values from an earlier use."""
+        """Return a reusable scratch matrix with `count` rows, one per client. Its contents are arbitrary."""
         if count > len(self._rows):
             self._rows = torch.empty((count, self._width), device=self._device)
         return self._rows[:count]
@@ -143,7 +143,10 @@ class CpuExampleSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Read the examples (x, y) at `positions`, which has one row per client, and copy them to the device."""
+        """Read clients' examples (x, y) on the CPU, and copy them to the training device.
+
+        `positions` has one row per client, with indices into that client's examples.
+        """
         return self.to_tensors(self._data.rows(clients, positions))
 
     def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
@@ -176,7 +179,10 @@ class DeviceResidentSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples (x, y) at `positions`, which has one row per client, from the dataset on the device."""
+        """Return clients' examples (x, y) from the copy of the dataset on the training device.
+
+        `positions` has one row per client, with indices into that client's examples.
+        """
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
         indices = np.minimum(positions + starts[:, None], last[:, None])
         index = as_readonly_tensor(self._order[indices].reshape(-1), self._device)
@@ -223,10 +229,10 @@ def iterate_lane_steps(
     # If all clients have the same batch sizes, the table of sizes has a single row.
     batch_sizes, clients_per_row = batches.batch_sizes, len(clients) if batches.batch_sizes.is_uniform else 1
     padded_size = batches.positions.shape[2]
-    parts = _split_steps(source, len(batch_sizes.active_counts), len(clients) * padded_size)
+    parts = _split_local_steps_for_loading(source, len(batch_sizes.active_counts), len(clients) * padded_size)
     training = [slice(0, batch_sizes.active_counts[part.start] * clients_per_row) for part in parts]
-    blocks = [_BatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
-    for part, (x, y) in zip(parts, _load_blocks(source, blocks, batches, augment), strict=True):
+    blocks = [_MinibatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
+    for part, (x, y) in zip(parts, _load_minibatch_blocks(source, blocks, batches, augment), strict=True):
         first, active = part.start, batch_sizes.active_counts[part]
         scale = copy_to_tensor(batch_sizes.example_weights[: active[0], part], device)
         for k, count in enumerate(active):
@@ -246,8 +252,11 @@ def iterate_client_batches(
     """
     sizes = batches.batch_sizes.get_client_sizes(row)
     padded_size = batches.positions.shape[2]
-    blocks = [_BatchBlock(client, slice(row, row + 1), part) for part in _split_steps(source, len(sizes), padded_size)]
-    for block, (x, y) in zip(blocks, _load_blocks(source, blocks, batches, augment), strict=True):
+    blocks = [
+        _MinibatchBlock(client, slice(row, row + 1), part)
+        for part in _split_local_steps_for_loading(source, len(sizes), padded_size)
+    ]
+    for block, (x, y) in zip(blocks, _load_minibatch_blocks(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * padded_size, k * padded_size + size)
             # A lazy batch is already a new allocation, and large images are slow to copy.
@@ -260,7 +269,7 @@ def has_random_examples(source: ExampleSource) -> bool:
     return isinstance(source, CpuExampleSource) and source.seeded_data is not None
 
 
-class _BatchBlock(NamedTuple):
+class _MinibatchBlock(NamedTuple):
     """A set of mini-batches that is loaded in one call: those of some clients for a range of local steps.
 
     `clients` holds the client IDs, and `rows` holds the clients' rows in the round's `Batches`.
@@ -275,7 +284,7 @@ def _is_lazy_dataset(source: ExampleSource) -> bool:
     return isinstance(source, CpuExampleSource) and isinstance(source.seeded_data, LazyData)
 
 
-def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice]:
+def _split_local_steps_for_loading(source: ExampleSource, steps: int, examples: int) -> list[slice]:
     """Divide a round's local steps into ranges, so that the batches of each range can be loaded in one call.
 
     For a lazily loaded dataset, each range is a single step.
@@ -284,14 +293,17 @@ def _split_steps(source: ExampleSource, steps: int, examples: int) -> list[slice
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 
-def _load_blocks(
-    source: ExampleSource, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
+def _load_minibatch_blocks(
+    source: ExampleSource, blocks: list[_MinibatchBlock], batches: Batches, augment: RoundAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Load and augment the examples of each block of clients and steps, as tensors (clients, examples, ...)."""
+    """Load and augment training examples, and yield one pair (x, y) of shape (clients, examples, ...) per block.
+
+    A block holds the mini-batches of some clients for a range of local steps.
+    """
     if isinstance(source, CpuExampleSource) and source.seeded_data is not None:
-        loaded = map(source.to_tensors, _read_seeded_examples(source.seeded_data, blocks, batches))
+        loaded = map(source.to_tensors, _read_examples_with_seeded_rng(source.seeded_data, blocks, batches))
     else:
-        loaded = map(partial(_gather_rows, source, batches), blocks)
+        loaded = map(partial(_gather_block_examples, source, batches), blocks)
     for (clients, rows, part), (x, y) in zip(blocks, loaded, strict=True):
         if augment is None:
             yield x, y
@@ -301,14 +313,14 @@ def _load_blocks(
             yield augment.apply(images, clients, part.start, positions, source.black_pixel).view(x.shape), y
 
 
-def _gather_rows(source: ExampleSource, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
+def _gather_block_examples(source: ExampleSource, batches: Batches, block: _MinibatchBlock) -> tuple[Tensor, Tensor]:
     return source.gather_examples(
         block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1)
     )
 
 
-def _read_seeded_examples(
-    data: SeededClientData | LazyData, blocks: list[_BatchBlock], batches: Batches
+def _read_examples_with_seeded_rng(
+    data: SeededClientData | LazyData, blocks: list[_MinibatchBlock], batches: Batches
 ) -> Iterator[Examples]:
     def read(number: int) -> Examples:
         clients, rows, part = blocks[number]

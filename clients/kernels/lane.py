@@ -118,7 +118,7 @@ class LaneKernel:
             shift = (
                 ()
                 if adjustments.shift is None
-                else self._split_into_tensors(self._sort_rows_unaligned(adjustments.shift, order))
+                else self._split_into_parameter_tensors(self._reorder_client_rows_readonly(adjustments.shift, order))
             )
             stacked = self._load_parameters(params, optimizer_state, len(clients), order, shift)
             if adjustments.adaptive_lr is not None:
@@ -126,14 +126,16 @@ class LaneKernel:
                     stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
                 )
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
-            for number, batch in enumerate(self._iterate_steps(source, clients, batches, order, batches.round), 1):
+            for number, batch in enumerate(
+                self._iterate_local_steps(source, clients, batches, order, batches.round), 1
+            ):
                 count = len(batch.x)
                 active = (
                     stacked if count == len(clients) else stacked.select_first_clients(count)
                 )  # Finished clients are last.
                 losses[:count].add_(step(active, batch, update.for_step(number)))
             rows = self._deltas.get_rows(len(clients)) if out is None else as_tensor(out)
-            deltas, slots = self._extract_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
+            deltas, slots = self._extract_client_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
             clients=clients,
@@ -146,7 +148,7 @@ class LaneKernel:
             else join_optimizer_state(self._optimizer, slots[original_order], steps, optimizer_state),
         )
 
-    def _iterate_steps(
+    def _iterate_local_steps(
         self, source: ExampleSource, clients: Ids, batches: Batches, order: Ids | None, round: int
     ) -> Iterator[data_loading.StepBatch]:
         augment = RoundAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
@@ -165,13 +167,13 @@ class LaneKernel:
         shift: tuple[Tensor, ...],
     ) -> StackedParameters:
         """Copy the clients' starting parameters and optimizer states into reusable buffers, sorted by `order`."""
-        flat = self._sort_rows(params[None] if params.ndim == 1 else params, order)
+        flat = self._reorder_client_rows(params[None] if params.ndim == 1 else params, order)
         vectors, earlier_steps = None, None
         if optimizer_state is not None and self._num_slots:
             stored_vectors, steps = split_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
-            vectors = self._sort_rows(stored_vectors, order)
+            vectors = self._reorder_client_rows(stored_vectors, order)
             if steps is not None:
-                earlier_steps = self._sort_rows_unaligned(steps, order)
+                earlier_steps = self._reorder_client_rows_readonly(steps, order)
         starts, weights, slots = [], [], []
         # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
@@ -185,24 +187,24 @@ class LaneKernel:
             slots.append(tuple(row.view(-1, *shape) for row in rows))
         return StackedParameters(tuple(weights), tuple(starts), tuple(slots), earlier_steps, shift)
 
-    def _split_into_tensors(self, flat: Tensor) -> tuple[Tensor, ...]:
+    def _split_into_parameter_tensors(self, flat: Tensor) -> tuple[Tensor, ...]:
         """Split flat vectors, one row per client, into views with the shapes of the model's parameter tensors."""
         parts = flat.split_with_sizes(self.layout.sizes, dim=1)
         return tuple(part.view(-1, *shape) for part, shape in zip(parts, self.layout.shapes, strict=True))
 
-    def _sort_rows(self, rows: npt.NDArray[np.float32] | Tensor, order: Ids | None) -> Tensor:
+    def _reorder_client_rows(self, rows: npt.NDArray[np.float32] | Tensor, order: Ids | None) -> Tensor:
         if isinstance(rows, Tensor):
             return rows if order is None else rows[as_readonly_tensor(order, self.device)]
         return copy_to_tensor(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
-    def _sort_rows_unaligned(self, rows: Array, order: Ids | None) -> Tensor:
-        """Return an array with one row per client as a read-only tensor, with the rows sorted by `order`.
+    def _reorder_client_rows_readonly(self, rows: Array, order: Ids | None) -> Tensor:
+        """Reorder an array with one row per client by the indices `order`, and return it as a read-only tensor.
 
         Do not use the result in a matrix product: its memory may be unaligned, which would change the rounding.
         """
         return as_readonly_tensor(rows if order is None else rows[order], self.device)
 
-    def _extract_updates(
+    def _extract_client_updates(
         self, stacked: StackedParameters, deltas: Tensor
     ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
         """Return each client's update (trained minus starting parameters) and its optimizer's state vectors, if any."""

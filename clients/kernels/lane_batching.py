@@ -96,9 +96,9 @@ class Lane:
 
 
 class MultiPhaseKernel(ABC):
-    """Local training that consists of several phases, each run by an ordinary kernel, as in personalization methods.
+    """Local training in several phases, such as the head and then the body in a personalization method.
 
-    Groups of clients can be joined into one batch if their kernels have the same `batching_key`.
+    An ordinary kernel runs each phase. Groups of clients can train as one batch if their `batching_key` is equal.
     """
 
     batching_key: object
@@ -158,7 +158,7 @@ class LaneBatcher:
         return LaneResults(self, lanes)
 
     def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
-        """Return an earlier training kernel that is equivalent to `kernel`, so that its allocated memory is reused.
+        """Return a cached local training implementation (kernel) equivalent to `kernel`, to reuse its allocated memory.
 
         Kernels are equivalent if they have the same model layout and optimizer settings.
         """
@@ -195,12 +195,12 @@ class LaneResults:
         return sum(self._lane_seconds.get(number, 0.0) for number in numbers)
 
     def iterate_lanes(self, numbers: range) -> Iterator[LaneResult]:
-        """Yield the training result of each given group of clients, or raise the error from a group's training."""
+        """Yield the local training result of each requested group of clients. If a group failed, raise its error."""
         for number in numbers:
             if number not in self._ready:
                 began = perf_counter()
                 self._ready = self._train_next_lanes(number)  # This may overwrite the results of earlier lanes.
-                self._record_seconds(perf_counter() - began)
+                self._record_training_seconds(perf_counter() - began)
             result = self._ready.pop(number)
             if isinstance(result, Exception):
                 raise result
@@ -209,7 +209,7 @@ class LaneResults:
                 clip_update_norms(result.deltas, clip_norm)
             yield result
 
-    def _record_seconds(self, seconds: float) -> None:
+    def _record_training_seconds(self, seconds: float) -> None:
         self.seconds += seconds
         clients = sum(len(self._lanes[number].clients) for number in self._ready)
         self._lane_seconds |= {n: seconds * len(self._lanes[n].clients) / max(1, clients) for n in self._ready}
@@ -219,13 +219,13 @@ class LaneResults:
         lane = self._lanes[first]
         if isinstance(lane.kernel, MultiPhaseKernel) and not lane.is_full:
             return self._train_personalized_lanes(first, lane.kernel)
-        numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_joinable_lanes(first)
+        numbers = [] if lane.is_full or not can_join_lanes(lane.kernel) else self._find_lanes_to_train_together(first)
         if len(numbers) < 2:
             return {first: lane.train_separately(lane.adjustments)}
         results = train_joined_lanes([self._lanes[number] for number in numbers], self._batcher)
         return dict(zip(numbers, results, strict=True))
 
-    def _find_joinable_lanes(self, first: int) -> list[int]:
+    def _find_lanes_to_train_together(self, first: int) -> list[int]:
         """Return the indices of the next groups of clients (lanes) that can train in one batch, starting at `first`."""
         lane = self._lanes[first]
         size, rows, numbers = len(lane.params), 0, []
@@ -279,14 +279,14 @@ def can_join_lanes(kernel: Kernel) -> bool:
 
 
 def _get_lane_device(lane: Lane) -> torch.device:
-    """Return the device on which a group of clients trains. Its kernel must be a `LaneKernel`."""
+    """Return the device (CPU or GPU) on which a group of clients trains with batched operations."""
     return cast("LaneKernel", lane.kernel).device
 
 
-class _SampledLane(NamedTuple):
-    """A group of clients (a lane) whose mini-batches have been drawn.
+class _LaneWithMinibatches(NamedTuple):
+    """A group of clients that train together (a lane), with the mini-batches that were drawn for them.
 
-    `rows` are its clients' rows in `batches`, and `widths` holds its padded batch size in each local step.
+    `rows` gives the position of each client in `batches`. `widths` gives the padded batch size of each local step.
     """
 
     number: int
@@ -328,19 +328,19 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[Lane
         np.copyto(rows, result.deltas)
         results[number] = replace(result, deltas=rows)
     for group in _group_batchable_lanes(_draw_lane_batches(lanes, by_lane)):
-        for part in _split_by_capacity(group):
+        for part in _split_lanes_by_client_limit(group):
             count = sum(len(sampled.rows) for sampled in part)
             try:
-                results |= _train_as_one_batch(batcher.get_shared_kernel(part[0].kernel), part, pool[:count])
+                results |= _train_lanes_as_one_batch(batcher.get_shared_kernel(part[0].kernel), part, pool[:count])
             except Exception as error:
                 results |= {sampled.number: error for sampled in part}
             pool = pool[count:]
     return [results[number] for number in range(len(lanes))]
 
 
-def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
+def _group_batchable_lanes(drawn: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
     """Group the lanes (sets of clients) that can train in one batch: those with the same shapes and step settings."""
-    kinds: dict[Hashable, dict[Hashable, list[_SampledLane]]] = {}
+    kinds: dict[Hashable, dict[Hashable, list[_LaneWithMinibatches]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
     for (kernel, round, _), (first, *others) in groupby(
         drawn, lambda sampled: (sampled.kernel, sampled.lane.round, id(sampled.adjustments))
@@ -354,9 +354,9 @@ def _group_batchable_lanes(drawn: Sequence[_SampledLane]) -> list[list[_SampledL
     return [group for kind in kinds.values() for group in kind.values()]
 
 
-def _split_by_capacity(group: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
-    """Split compatible groups of clients into batches, each with at most as many clients as may train together."""
-    parts: list[list[_SampledLane]] = [[]]
+def _split_lanes_by_client_limit(group: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
+    """Pack groups of clients (lanes) into batches, without exceeding the number of clients that may train at once."""
+    parts: list[list[_LaneWithMinibatches]] = [[]]
     rows = 0
     for sampled in group:
         rows += len(sampled.rows)
@@ -367,7 +367,7 @@ def _split_by_capacity(group: Sequence[_SampledLane]) -> list[list[_SampledLane]
     return parts
 
 
-def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdjustments]) -> list[_SampledLane]:
+def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdjustments]) -> list[_LaneWithMinibatches]:
     """Draw the mini-batches of several groups of clients. Runs with the same data, seed and round share one draw."""
     groups: dict[Hashable, list[int]] = {}
     # `can_join_lanes` accepts no other kernel.
@@ -390,15 +390,17 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdju
         )
         for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
             lane_batches = batches, rows[first:last], tuple(filter(None, width))
-            sampled_lanes.append(_SampledLane(number, lanes[number], kernels[number], *lane_batches, by_lane[number]))
+            sampled_lanes.append(
+                _LaneWithMinibatches(number, lanes[number], kernels[number], *lane_batches, by_lane[number])
+            )
     return sampled_lanes
 
 
-def _train_as_one_batch(
-    lead: LaneKernel, part: Sequence[_SampledLane], pool: npt.NDArray[np.float32]
+def _train_lanes_as_one_batch(
+    lead: LaneKernel, part: Sequence[_LaneWithMinibatches], pool: npt.NDArray[np.float32]
 ) -> dict[int, LaneResult | Exception]:
     """Train several groups of clients as one batch, and write their updates into the array `pool`."""
-    joined = _JoinedSource(part)
+    joined = _MultiLaneExampleSource(part)
     params: Parameters | Tensor = part[0].lane.params
     counts = [len(sampled.rows) for sampled in part]
     lanes = np.arange(len(part)).repeat(counts)
@@ -411,9 +413,11 @@ def _train_as_one_batch(
             )  # Each row holds the starting weights until its update replaces them.
         params = as_tensor(pool)
     order = joined.batches.order_by_steps
-    # Only a CPU has the softmax remainders that `_MultiLaneStepper` reproduces.
+    # Only a CPU has the softmax remainders that `_MultiLaneTrainingStepper` reproduces.
     stepper = (
-        _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
+        _MultiLaneTrainingStepper(lead.layout, lanes if order is None else lanes[order])
+        if lead.device.type == "cpu"
+        else None
     )
     adjustments = part[0].adjustments
     if adjustments.shift is not None:
@@ -438,10 +442,13 @@ def _train_as_one_batch(
     return results
 
 
-class _JoinedSource:
-    """Supplies the examples of several joined groups of clients. A client is identified by its row in the batch."""
+class _MultiLaneExampleSource:
+    """Supplies training examples when several groups of clients, possibly of different runs, train as one batch.
 
-    def __init__(self, part: Sequence[_SampledLane]) -> None:
+    A client is identified by its position in that batch instead of by its ID.
+    """
+
+    def __init__(self, part: Sequence[_LaneWithMinibatches]) -> None:
         steps, padded_size = len(part[0].widths), max(part[0].widths, default=0)
         draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
         drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
@@ -462,15 +469,15 @@ class _JoinedSource:
 
     @property
     def example_counts(self) -> Integers:
-        """The number of training examples of each client in the joined batch."""
+        """The number of training examples of each client, for several groups of clients that train as one batch."""
         return np.concatenate(
             [source.example_counts[self._clients[self._source_indices == k]] for k, source in enumerate(self._sources)]
         )
 
     def gather_examples(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
-        """Return the examples (x, y) of some clients of the joined batch.
+        """Return training examples (x, y) for clients of several groups that train as one batch.
 
-        Examples that runs share are read only once.
+        If the groups belong to different runs that need the same examples, these are read only once.
         """
         source_indices, ids = self._source_indices[clients], self._clients[clients]
         if len(self._sources) == 1 and not self._has_several_runs:
@@ -489,7 +496,7 @@ class _JoinedSource:
         return x.index_select(0, index), y.index_select(0, index)
 
 
-class _MultiLaneStepper:
+class _MultiLaneTrainingStepper:
     """Takes local training steps for several groups of clients (lanes) that were joined into one batch.
 
     `lanes` holds the group index of each client, in the order of the batch.
@@ -502,7 +509,7 @@ class _MultiLaneStepper:
         self._steppers: dict[tuple[int, int], MlpStepper] = {}
 
     def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
-        """Update all joined clients' parameters by one step, and return each client's batch loss before the step."""
+        """Take one local step for several groups of clients as one batch. Return each client's loss before the step."""
         rows, padded_size = batch.x.shape[:2]
         if (rows, padded_size) not in self._steppers:
             width = detect_simd_width()

@@ -73,16 +73,18 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
     """
     buffers = ModuleBuffers(module, config.buffer_mode)
     before, model_name, frozen_hashes = buffers.read(), describe_model(config, module), hash_frozen_tensors(module)
-    unbatchable = _find_batching_obstacle(module)
+    unbatchable = _explain_why_model_cannot_batch(module)
     with generators.restoring_generators(x.device), restoring_module_tensors(module):
         generators.seed_from_key(_TRIAL_SEED, x.device)
-        versions = _read_parameter_versions(module)
-        output = _compute_checked_output(model_name, module, x, y, loss, outputs)
+        versions = _read_parameter_write_counters(module)
+        output = _compute_and_check_model_output(model_name, module, x, y, loss, outputs)
         is_random, changed_buffers = (
             generators.has_drawn_since_seeding(_TRIAL_SEED, x.device),
             buffers.find_changed(before),
         )
-        edited = [name for name, version in _read_parameter_versions(module).items() if versions.get(name) != version]
+        edited = [
+            name for name, version in _read_parameter_write_counters(module).items() if versions.get(name) != version
+        ]
         if generators.was_reseeded(_TRIAL_SEED):
             raise ScenarioError(
                 f"model: {model_name} seeds torch's global generator in its forward pass; remove that call, because "
@@ -98,11 +100,11 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
                 f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
                 "the change; store such state in a buffer (register_buffer), and update the buffer without `.data`"
             )
-        _reject_hidden_state(model_name, module, x, y, loss)
+        _reject_changing_model_attributes(model_name, module, x, y, loss)
         buffers.load(before)
         if changed_buffers:
             norm_layers = tuple(find_running_norm_layers(module))
-            norm_layers = () if not norm_layers or _accepts_single_example(module, x) else norm_layers
+            norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
             return ModuleCheckResult(
                 "sequential", f"its buffers change during training ({', '.join(changed_buffers[:3])})", norm_layers
             )
@@ -125,7 +127,7 @@ def summarize_error(error: Exception) -> str:
     return " ".join(f"{type(error).__name__}: {error}".split("\n")[0].split())[:160]
 
 
-def _find_batching_obstacle(module: nn.Module) -> str | None:
+def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
     """Return why a module cannot be trained for several clients at once, such as tied weights, or None if it can."""
     if groups := find_shared_memory(module):
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
@@ -136,14 +138,14 @@ def _find_batching_obstacle(module: nn.Module) -> str | None:
     return None
 
 
-def _read_parameter_versions(module: nn.Module) -> dict[str, tuple[int, int]]:
-    """Return the address and the count of in-place writes of each trainable parameter."""
+def _read_parameter_write_counters(module: nn.Module) -> dict[str, tuple[int, int]]:
+    """Return each trainable parameter's memory address and PyTorch version counter, to detect later changes to it."""
     return {
         name: (weight.data_ptr(), weight._version) for name, weight in module.named_parameters() if weight.requires_grad
     }
 
 
-def _reject_hidden_state(model_name: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> None:
+def _reject_changing_model_attributes(model_name: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> None:
     """Raise ScenarioError if the model or the loss changes a Python attribute with every batch.
 
     Other worker processes would not see such state. A cache that is filled only once is allowed.
@@ -160,7 +162,7 @@ def _reject_hidden_state(model_name: str, module: nn.Module, x: Tensor, y: Tenso
     reject_stateful_loss(loss, loss_state)
 
 
-def _compute_checked_output(
+def _compute_and_check_model_output(
     model_name: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int
 ) -> Tensor:
     """Return the module's output, after checking that it fits the targets and the loss."""
@@ -199,7 +201,7 @@ def _compute_checked_output(
     return output
 
 
-def _accepts_single_example(module: nn.Module, x: Tensor) -> bool:
+def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
     """Return whether the module can train on a batch of one example, which batch normalization cannot."""
     try:
         module(x[:1])
@@ -209,7 +211,9 @@ def _accepts_single_example(module: nn.Module, x: Tensor) -> bool:
 
 
 def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleCheckResult:
-    """Choose the `vmap` kernel if it computes the same gradients as autograd for two test clients, else `sequential`.
+    """Test whether `torch.func.vmap` gives a custom model the same gradients as autograd, for two trial clients.
+
+    If so, choose the `vmap` kernel. Otherwise, choose `sequential`, which trains one client at a time.
 
     The second client's batch is padded, which reveals a model whose examples affect each other.
     """

@@ -70,7 +70,11 @@ class QuadraticKernel:
             offset = local - centers  # (C, d)
             losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
             gradient = curvature * offset
-            noise = self._data.noise * _draw_normals(key, clients, step, centers.shape[1]) if self._data.noise else None
+            noise = (
+                self._data.noise * _draw_gaussian_gradient_noise(key, clients, step, centers.shape[1])
+                if self._data.noise
+                else None
+            )
             if adjustments.on_step is not None:
                 compute_gradient = partial(_compute_gradient, centers, curvature, noise)
                 hook_gradient = adjustments.on_step(
@@ -85,7 +89,7 @@ class QuadraticKernel:
                 gradient += noise
             if adjustments.shift is not None:
                 gradient += adjustments.shift + adjustments.decay * local if adjustments.decay else adjustments.shift
-            _apply_step(update.for_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
+            _apply_optimizer_step(update.for_step(step + 1), local, start, slots, earlier_steps, gradient, pacing)
         step_counts = np.full(len(clients), steps, np.int64)
         return LaneResult(
             clients=clients,
@@ -104,7 +108,7 @@ def _compute_gradient(centers: Matrix, curvature: Matrix, noise: Matrix | None, 
     return gradient if noise is None else gradient + noise
 
 
-def _apply_step(
+def _apply_optimizer_step(
     update: StepSettings,
     local: Matrix,
     start: Matrix,
@@ -130,7 +134,7 @@ def _apply_step(
     stacked.apply_gradients(update, [torch.from_numpy(gradient)])
 
 
-def _draw_normals(key: rng.Key, clients: Ids, step: int, size: int) -> Matrix:
+def _draw_gaussian_gradient_noise(key: rng.Key, clients: Ids, step: int, size: int) -> Matrix:
     """Return `size` standard normal numbers per client for one local step, by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
     radius = rng.draw_uniforms(key, clients[:, None], step, coordinates, 0)

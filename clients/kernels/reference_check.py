@@ -93,7 +93,7 @@ class KernelCheck:
         weights = list_trainable_parameters(self.module)
         with generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
             perturb_weights(weights)
-            lr = self._choose_learning_rate()
+            lr = self._choose_trial_learning_rate()
             if lr is None:
                 return None
             work = LocalTrainingConfig(
@@ -108,16 +108,21 @@ class KernelCheck:
                 if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
-            name = next(filter(None, map(self._find_first_difference, actual, expected)), None)
+            name = next(filter(None, map(self._find_first_differing_parameter, actual, expected)), None)
         return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
 
-    def _choose_learning_rate(self) -> float | None:
-        """Return a learning rate that moves the weights by 5% of their norm, or None if no such rate exists."""
+    def _choose_trial_learning_rate(self) -> float | None:
+        """Return a learning rate for a trial step that moves the model's weights by 5% of their norm.
+
+        Return None if no such rate exists.
+        """
         weights = list_trainable_parameters(self.module)
         with restoring_module_tensors(self.module):
-            size = _compute_norm(weights)
+            size = _compute_total_tensor_norm(weights)
             self._run_backward(0, 1, len(self.x))
-            gradient_norm = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
+            gradient_norm = _compute_total_tensor_norm(
+                [weight.grad.to_dense() for weight in weights if weight.grad is not None]
+            )
         return _RELATIVE_STEP_SIZE * size / gradient_norm if isfinite(gradient_norm) and gradient_norm > 0 else None
 
     def _run_backward(self, client: int, step: int, count: int) -> None:
@@ -151,9 +156,9 @@ class KernelCheck:
             return _flatten_tensors(weights) - start
 
     def _train_with_kernel(self, choice: KernelChoice, work: LocalTrainingConfig, counts: list[int]) -> Tensor:
-        """Train test clients with the chosen kernel, and return their updates.
+        """Train trial clients with an implementation of local training, to compare their updates with plain PyTorch's.
 
-        Client i has the first `counts[i]` examples.
+        Client i holds the first `counts[i]` examples of the trial batch. Return the clients' updates.
         """
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
@@ -164,14 +169,16 @@ class KernelCheck:
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 
-    def _find_first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
+    def _find_first_differing_parameter(self, actual: Tensor, expected: Tensor) -> str | None:
         """Return the name of the first parameter in which two flat updates differ by more than rounding, or None."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
-        sizes, update_norm = [weight.numel() for _, weight in named], _compute_norm([expected])
+        sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected])
         parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
         for (name, weight), got, wanted in parts:
-            allowed = _TOLERANCE * _compute_norm([wanted]) + _ROUNDING * (_compute_norm([weight]) + update_norm)
-            if not _compute_norm([got - wanted]) <= allowed:  # NaN is a difference too.
+            allowed = _TOLERANCE * _compute_total_tensor_norm([wanted]) + _ROUNDING * (
+                _compute_total_tensor_norm([weight]) + update_norm
+            )
+            if not _compute_total_tensor_norm([got - wanted]) <= allowed:  # NaN is a difference too.
                 return name
         return None
 
@@ -188,5 +195,5 @@ def _flatten_tensors(tensors: list[nn.Parameter]) -> Tensor:
     return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).cpu()
 
 
-def _compute_norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
+def _compute_total_tensor_norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
     return float(sum(float(torch.linalg.vector_norm(tensor.detach())) ** 2 for tensor in tensors) ** 0.5)

@@ -107,14 +107,18 @@ def choose_kernel(
     if device_type == "cpu" and (config.is_convolutional or (config.is_custom_module and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
     activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
-    client_bytes = 2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_bytes(work, size, activations)
+    client_bytes = (
+        2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_gpu_bytes(work, size, activations)
+    )
     if config.is_custom_module and not work.began_in_old_release:
-        forward_bytes = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
+        forward_bytes = work.batch_size * measure_forward_bytes(
+            module, _make_dummy_input_batch(module, input_shape, tokens)
+        )
         client_bytes = max(
             client_bytes,
             forward_bytes // TRANSIENT_MEMORY_FACTOR
             if device_type == "cpu"
-            else _estimate_peak_bytes(work, size, 0) + forward_bytes,
+            else _estimate_peak_gpu_bytes(work, size, 0) + forward_bytes,
         )
     return KernelChoice(
         name,
@@ -157,7 +161,7 @@ def choose_convolution_kernel(
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 
-def _estimate_peak_bytes(work: LocalTrainingConfig, size: int, activations: int) -> int:
+def _estimate_peak_gpu_bytes(work: LocalTrainingConfig, size: int, activations: int) -> int:
     """Estimate the peak GPU memory for training one client, from the parameter count and a batch's activation bytes."""
     # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
     vectors = 4
@@ -173,7 +177,7 @@ def has_convolutions(module: nn.Module) -> bool:
 
 
 def count_fitting_items(budget: int, item_bytes: int) -> int:
-    """Return how many items of `item_bytes` bytes fit into `budget` bytes, limited to the range 1 to 4096."""
+    """Return how many clients fit into `budget` bytes of memory if each needs `item_bytes`, between 1 and 4096."""
     return max(1, min(MAX_LANE_SIZE, budget // item_bytes))
 
 
@@ -194,12 +198,12 @@ def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ..
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
-        result = module(_make_example(module, input_shape, tokens))
+        result = module(_make_dummy_input_batch(module, input_shape, tokens))
     del result  # The output kept the saved tensors alive, so that no address was reused.
     return total
 
 
-def _make_example(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
+def _make_dummy_input_batch(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
     """Return a batch of one example of zeros on the module's device."""
     dtype, device = torch.int64 if tokens else torch.float32, next(module.parameters()).device
     return torch.zeros((1, *input_shape), dtype=dtype, device=device)

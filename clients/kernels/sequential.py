@@ -110,7 +110,11 @@ class SequentialKernel:
         earlier_steps = self._load_optimizer_state(slots, optimizer_state)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
         # No matrix product reads the starting weights, so they need no aligned copy.
-        starts = [] if params.ndim > 1 else self._split_into_tensors(as_readonly_tensor(params[:size], self._device))
+        starts = (
+            []
+            if params.ndim > 1
+            else self._split_into_parameter_tensors(as_readonly_tensor(params[:size], self._device))
+        )
         buffers = (
             None
             if self._module_buffers is None
@@ -119,7 +123,7 @@ class SequentialKernel:
         with generators.restoring_generators(self._device) if self._is_custom else nullcontext():
             for row in range(len(clients)):
                 if params.ndim > 1:
-                    starts = self._split_into_tensors(copy_to_tensor(params[row, :size], self._device))
+                    starts = self._split_into_parameter_tensors(copy_to_tensor(params[row, :size], self._device))
                 if self._module_buffers is not None:
                     self._module_buffers.load(
                         copy_to_tensor((params if params.ndim == 1 else params[row])[size:], self._device)
@@ -128,7 +132,7 @@ class SequentialKernel:
                     starts, slots[row], None if earlier_steps is None else earlier_steps[row : row + 1]
                 )
                 if adjustments.shift is not None:
-                    shift = self._split_into_tensors(copy_to_tensor(adjustments.shift[row], self._device))
+                    shift = self._split_into_parameter_tensors(copy_to_tensor(adjustments.shift[row], self._device))
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
                 if adjustments.adaptive_lr is not None:
                     stacked = replace(
@@ -139,7 +143,7 @@ class SequentialKernel:
                 )
                 with torch.no_grad():
                     for weight, start, delta in zip(
-                        self._weights, starts, self._split_into_tensors(deltas[row]), strict=True
+                        self._weights, starts, self._split_into_parameter_tensors(deltas[row]), strict=True
                     ):
                         torch.sub(weight, start, out=delta)
                 if buffers is not None and self._module_buffers is not None:
@@ -183,7 +187,9 @@ class SequentialKernel:
                 ):  # The previous client must not decide where a parameter is stored, or with which strides.
                     weight.data = memory
                 weight.copy_(start)
-        vectors = [self._split_into_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
+        vectors = (
+            [self._split_into_parameter_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
+        )
         return StackedParameters(
             self._views,
             tuple(start.unsqueeze(0) for start in starts),
@@ -212,15 +218,15 @@ class SequentialKernel:
                 if loss is not None:
                     total += loss[0]
                     continue
-            stacked, loss = self._step(stacked, update.for_step(number), x, y, key)
+            stacked, loss = self._take_optimizer_step(stacked, update.for_step(number), x, y, key)
             total += loss
         return total
 
-    def _step(
+    def _take_optimizer_step(
         self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
-        loss, raw_gradients = self._compute_seeded_gradients(x, y, key)
+        loss, raw_gradients = self._compute_gradients_with_seeded_rng(x, y, key)
         if self._is_custom:
             # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
             stacked = replace(stacked, weights=self._get_parameter_views())
@@ -243,16 +249,17 @@ class SequentialKernel:
         y: Tensor,
         key: int,
     ) -> Tensor | None:
-        """Call the `on_step` hook before a local step. If it supplies gradients, take the step and return the loss.
+        """Call the `on_step` hook, which can replace the gradients of a client's next local training step.
 
-        Otherwise, restore the module's buffers and return None.
+        If the hook returns gradients, take the step with them and return the loss. Otherwise, restore the module's
+        buffers and return None.
         """
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
             for weight, point in zip(self._weights, points, strict=True):
                 weight.data = point[0]
             try:
-                loss, raw_gradients = self._compute_seeded_gradients(
+                loss, raw_gradients = self._compute_gradients_with_seeded_rng(
                     x.clone(), y, key
                 )  # A custom module may modify its input.
             finally:
@@ -269,7 +276,9 @@ class SequentialKernel:
             self._module_buffers.load(buffers)
         return loss
 
-    def _compute_seeded_gradients(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
+    def _compute_gradients_with_seeded_rng(
+        self, x: Tensor, y: Tensor, key: int
+    ) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return a batch's loss and gradients.
 
         `key` seeds the random draws of a custom model, such as dropout masks.
@@ -290,7 +299,7 @@ class SequentialKernel:
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return a batch's mean loss and its gradients, both multiplied by `share` if it is given.
+        """Return the model's mean loss on a batch and its gradients, both times `share` (for gradient accumulation).
 
         The gradient is None for a parameter that a custom model does not use.
         """
@@ -306,7 +315,7 @@ class SequentialKernel:
             )
         return loss.detach().float(), raw_gradients
 
-    def _split_into_tensors(self, flat: Tensor) -> list[Tensor]:
+    def _split_into_parameter_tensors(self, flat: Tensor) -> list[Tensor]:
         """Split a flat vector into views with the shapes of the model's parameter tensors."""
         parts = torch.split(flat, list(self._layout.sizes))
         return [part.view(shape) for part, shape in zip(parts, self._layout.shapes, strict=True)]

@@ -52,7 +52,7 @@ class MlpStepper:
         assert biases == tuple(w[:1] for w in weights), f"each weight must be followed by its bias: {layout}"
 
     def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
-        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
+        """Take one local training step of a multilayer perceptron for several clients. Return their batch losses."""
         weights, biases = stacked.weights[0::2], stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
         for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
@@ -62,7 +62,7 @@ class MlpStepper:
         gradients: list[Tensor] = []
         for depth in reversed(range(len(weights))):
             # This must precede the change of the weights.
-            previous_error = _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
+            previous_error = _backpropagate_linear_and_relu(error, weights[depth], inputs[depth]) if depth else error
             if update.is_plain_sgd:
                 decay_factor = 1.0 - update.rate * update.decay
                 _update_weights(weights[depth], error, inputs[depth], update.rate, decay_factor)
@@ -97,7 +97,7 @@ def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float, 
     )
 
 
-def _backpropagate_error(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
+def _backpropagate_linear_and_relu(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
     """Backpropagate a gradient through a linear layer and the ReLU before it, for several clients at once."""
     # The sign of a ReLU's output is its slope. Multiplying by floats is ten times faster than by booleans.
     return torch.bmm(error, weight).mul_(activation.sign())
@@ -125,12 +125,11 @@ class MultiLaneCrossEntropy(CrossEntropy):
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
-    """Return the log-softmax over the classes, and let the caller choose how each example's result is rounded.
+    """Return the log-softmax of logits (classes, clients, batch), with control over floating-point rounding.
 
-    The logits `front` have the shape (classes, clients, batch).
-
-    The examples in `remainder`, which are flat indices into (clients, batch), use PyTorch's scalar code. All others use
-    its SIMD code, which may round differently.
+    PyTorch's scalar code and its SIMD code may round differently. The examples in `remainder`, which are flat indices
+    into (clients, batch), use the scalar code, and all others use the SIMD code. Clients then get bitwise identical
+    results whether or not they are batched with other groups of clients.
     """
     classes, clients, padded_size = front.shape
     count = clients * padded_size
@@ -174,24 +173,24 @@ def detect_simd_width() -> int | None:
 
     Groups of clients can only be joined into one batch with unchanged rounding if this width is known.
     """
-    return next((width for width in SIMD_WIDTHS if _is_correct_simd_width(width)), None)
+    return next((width for width in SIMD_WIDTHS if _matches_softmax_simd_width(width)), None)
 
 
-def _is_correct_simd_width(width: int) -> bool:
+def _matches_softmax_simd_width(width: int) -> bool:
     """Return whether PyTorch's softmax appears to process `width` floats per SIMD instruction.
 
     The test joins groups of random logits, and checks that the result is bitwise identical to that of each group.
     """
     generator = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
-        if not _is_softmax_bitwise_equal(
+        if not _is_joined_softmax_same_as_separate(
             torch.randn((classes, sum(sizes), 1), generator=generator).mul_(3), sizes, width
         ):
             return False
     return True
 
 
-def _is_softmax_bitwise_equal(front: Tensor, sizes: Sequence[int], width: int) -> bool:
+def _is_joined_softmax_same_as_separate(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     joined = log_softmax(front, find_simd_remainder(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)

@@ -156,9 +156,10 @@ def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]
 def split_optimizer_state(
     state: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
-    """Split each client's flat optimizer state into its vectors, such as momentum, and its step count.
+    """Split each client's flat optimizer state into its state vectors, such as momentum, and its step count.
 
-    The vectors have the shape (clients, slots, size). The step counts are None if the optimizer does not use them.
+    The vectors have the shape (clients, state vectors, parameters). The step counts are None if the optimizer does not
+    use them.
     """
     vectors = state[:, : slots * size].reshape(len(state), slots, size)
     return vectors, state[:, -1].astype(np.float64) if state.shape[1] > slots * size else None

@@ -67,7 +67,7 @@ class _GradientRecorder(StackedParameters):
     def apply_gradients(
         self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object
     ) -> None:
-        """Record the gradients without changing any parameter."""
+        """Record the clients' gradients instead of taking an optimizer step, for use by an `on_step` hook."""
         self.gradients.extend(gradients)
 
 
@@ -83,7 +83,10 @@ class HookedStep:
     order: Ids
 
     def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
-        """Call the `on_step` hook and take one local step. Return each client's batch loss before the step."""
+        """Take one local step for several clients, after calling the `on_step` hook, which may replace the gradients.
+
+        Return each client's batch loss before the step.
+        """
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:
             recorder = _GradientRecorder(points, stacked.starts, stacked.slots)

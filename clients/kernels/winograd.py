@@ -57,10 +57,10 @@ def convolve(x: Tensor, weight: Tensor) -> Tensor:
 
     The result has the memory format of `x`.
     """
-    y, filters = _allocate_like(x, len(weight)), _transform_filters(weight).mT
-    for part, target in zip(*_split_batch(x, y), strict=True):
-        blocks = _view_blocks(target)
-        blocks.copy_((_OUTPUT @ torch.bmm(_transform_tiles(part), filters).view(16, -1)).view(blocks.shape))
+    y, filters = _allocate_output_images(x, len(weight)), _transform_filters(weight).mT
+    for part, target in zip(*_split_image_batch_into_chunks(x, y), strict=True):
+        blocks = _view_as_2x2_pixel_blocks(target)
+        blocks.copy_((_OUTPUT @ torch.bmm(_transform_input_tiles(part), filters).view(16, -1)).view(blocks.shape))
     return y
 
 
@@ -68,17 +68,19 @@ def compute_gradients(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor,
     """Return the gradients of the input and the weight of a Winograd convolution, given the gradient of its output."""
     (count, channels), (height, width) = weight.shape[:2], x.shape[2:]
     # The transforms are computed again, because they are four times as large as the images.
-    filters, of_input, of_filters = _transform_filters(weight), _allocate_like(x, channels), None
-    for part, errors, target in zip(*_split_batch(x, error, of_input), strict=True):
-        blocks = _view_blocks(errors.contiguous(memory_format=torch.channels_last)).reshape(4, -1)
-        products, tiles = (_OUTPUT.t() @ blocks).view(16, -1, count), _transform_tiles(part)
+    filters, of_input, of_filters = _transform_filters(weight), _allocate_output_images(x, channels), None
+    for part, errors, target in zip(*_split_image_batch_into_chunks(x, error, of_input), strict=True):
+        blocks = _view_as_2x2_pixel_blocks(errors.contiguous(memory_format=torch.channels_last)).reshape(4, -1)
+        products, tiles = (_OUTPUT.t() @ blocks).view(16, -1, count), _transform_input_tiles(part)
         of_filters = torch.bmm(products.mT, tiles) if of_filters is None else of_filters.baddbmm_(products.mT, tiles)
         of_tiles = _INPUT.t() @ torch.bmm(products, filters).view(16, -1)
         # Tiles overlap by half, so each of their four quarters is added separately.
         quarters = of_tiles.view(2, 2, 2, 2, len(part), height // 2, width // 2, channels)
         padded = torch.zeros((len(part), height + 2, width + 2, channels)).permute(0, 3, 1, 2)
         for i, j in ((0, 0), (0, 1), (1, 0), (1, 1)):
-            _view_blocks(padded[:, :, 2 * i : 2 * i + height, 2 * j : 2 * j + width]).add_(quarters[i, :, j])
+            _view_as_2x2_pixel_blocks(padded[:, :, 2 * i : 2 * i + height, 2 * j : 2 * j + width]).add_(
+                quarters[i, :, j]
+            )
         target.copy_(padded[:, :, 1:-1, 1:-1])
     assert of_filters is not None, "a batch has examples"
     # This product is several times as fast as its transpose, which would be contiguous.
@@ -90,24 +92,24 @@ def _transform_filters(weight: Tensor) -> Tensor:
     return (_FILTER @ weight.reshape(-1, 9).t()).view(16, *weight.shape[:2])
 
 
-def _transform_tiles(x: Tensor) -> Tensor:
+def _transform_input_tiles(x: Tensor) -> Tensor:
     """Apply Winograd's input transform B^T d B to each 4x4 tile d. The result is (16, tiles, channels)."""
     padded = functional.pad(x.permute(0, 2, 3, 1), (0, 0, 1, 1, 1, 1)).contiguous()
     tiles = padded.unfold(1, 4, 2).unfold(2, 4, 2).permute(4, 5, 0, 1, 2, 3).reshape(16, -1)
     return (_INPUT @ tiles).view(16, -1, x.shape[1])
 
 
-def _view_blocks(images: Tensor) -> Tensor:
+def _view_as_2x2_pixel_blocks(images: Tensor) -> Tensor:
     """View images as 2x2 pixel blocks, with the shape (2, 2, batch, height / 2, width / 2, channels)."""
     return images.unfold(2, 2, 2).unfold(3, 2, 2).permute(4, 5, 0, 2, 3, 1)
 
 
-def _allocate_like(x: Tensor, channels: int) -> Tensor:
+def _allocate_output_images(x: Tensor, channels: int) -> Tensor:
     order = torch.channels_last if x.stride(1) == 1 else torch.contiguous_format
     return torch.empty((len(x), channels, *x.shape[2:]), memory_format=order)
 
 
-def _split_batch(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
+def _split_image_batch_into_chunks(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
     examples = max(1, _TILE_BYTES // (16 * x[0].numel()))
     return [torch.split(tensor, examples) for tensor in (x, *others)]
 

@@ -55,7 +55,7 @@ class TrainingLane:
     @property
     def params(self) -> Rows:
         """The clients' current model parameters, with one row per client."""
-        current = self._compute_models()[..., : self._size]
+        current = self._compute_current_client_models()[..., : self._size]
         return self._export(np.broadcast_to(current, (self._count, self._size)))
 
     def train(
@@ -74,10 +74,10 @@ class TrainingLane:
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
-        before = self._copy_result()
+        before = self._copy_previous_phase_result()
         result = self._run(
             TrainingPhase(
-                start=self._compute_models(),
+                start=self._compute_current_client_models(),
                 is_copy=False,
                 epochs=epochs,
                 steps=steps,
@@ -109,7 +109,7 @@ class TrainingLane:
 
         This model is not sent to the server.
         """
-        self._copy_result()
+        self._copy_previous_phase_result()
         start, num_buffers = (
             self._device.move_array(start.astype(np.float32, copy=False)),
             self._personal_buffers.shape[1],
@@ -117,8 +117,9 @@ class TrainingLane:
         shift = self._compute_proximal_offset(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
         result = self._run(
             TrainingPhase(
-                start=_append_buffers(
-                    _append_buffers(start, self._personal_buffers), self._start[..., self._size + num_buffers :]
+                start=_append_buffers_to_parameters(
+                    _append_buffers_to_parameters(start, self._personal_buffers),
+                    self._start[..., self._size + num_buffers :],
                 ),
                 is_copy=True,
                 epochs=epochs,
@@ -135,7 +136,7 @@ class TrainingLane:
         return self._export(start + result.deltas)
 
     def finish(self) -> tuple[LaneResult, dict[str, Rows]]:
-        """End the round. Return the clients' updates of the shared parameters, and their new personal states by name.
+        """End a round of personalized training. Return the clients' shared-parameter updates and new personal states.
 
         Raises
         ------
@@ -147,7 +148,7 @@ class TrainingLane:
         private = self._private[:, : segments.private.size] + segments.extract(result.deltas, "private")
         shared_buffers, personal_buffers = None, self._personal_buffers
         if result.buffers is not None:
-            private = _append_buffers(private, segments.extract_buffers(result.buffers, "private"))
+            private = _append_buffers_to_parameters(private, segments.extract_buffers(result.buffers, "private"))
             shared_buffers = (
                 segments.extract_buffers(result.buffers, "shared") if segments.shared.buffers.size else None
             )
@@ -158,24 +159,27 @@ class TrainingLane:
         return shared, {**self.state, PRIVATE_TENSORS: private, PERSONAL_BUFFERS: personal_buffers}
 
     def _compute_proximal_offset(self, anchor: Rows, proximal_mu: float) -> Rows:
-        """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor)."""
+        """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor).
+
+        The term pulls a client's weights toward the model `anchor`, as in Ditto.
+        """
         # If all clients have the same anchor, one row serves them all and stays in the cache.
         rows = anchor[:1] if isinstance(anchor, np.ndarray) and anchor.ndim == 2 and not anchor.strides[0] else anchor
         shift = self._device.move_array((-proximal_mu * rows).astype(np.float32, copy=False))
         return np.broadcast_to(shift, (self._count, self._size))
 
-    def _copy_result(self) -> LaneResult | None:
-        """Copy the updates of the earlier training phases out of the shared buffer, which the next phase overwrites."""
+    def _copy_previous_phase_result(self) -> LaneResult | None:
+        """Copy the clients' updates from the personalization phases so far, before the next phase overwrites them."""
         if self._result is not None:
             self._result = replace(self._result, deltas=self._result.deltas.copy())
         return self._result
 
-    def _compute_models(self) -> Rows:
+    def _compute_current_client_models(self) -> Rows:
         """Return the clients' current parameters and buffers: one row per client, or one vector if all are equal."""
         if self._result is None:
             return self._start
         buffers = self._start[..., self._size :] if self._result.buffers is None else self._result.buffers
-        return _append_buffers(self._start[..., : self._size] + self._result.deltas, buffers)
+        return _append_buffers_to_parameters(self._start[..., : self._size] + self._result.deltas, buffers)
 
     def _wrap_step_hook(self, hook: StepHook) -> StepHook:
         def call(step: LocalStep) -> Rows | None:
@@ -185,7 +189,7 @@ class TrainingLane:
         return call
 
 
-def _append_buffers(params: Rows, buffers: Rows) -> Rows:
+def _append_buffers_to_parameters(params: Rows, buffers: Rows) -> Rows:
     """Append the buffers to each client's parameters. `buffers` has one row per client, or is one vector for all."""
     if not buffers.shape[-1]:
         return params

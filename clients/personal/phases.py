@@ -55,7 +55,7 @@ class TrainingPhase:
     decay: float = 0.0
 
     def merge_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
-        """Combine this phase's settings with the strategy's changes to local training, such as a drift correction.
+        """Combine the settings of a personalization phase with the strategy's changes to local training.
 
         `rows` selects the clients.
         """
@@ -88,9 +88,12 @@ class PhaseTrainers:
         custom_inputs: CustomWorkInputs | None,
         phase: TrainingPhase,
     ) -> LaneResult:
-        """Run one personalization phase for a group of clients. The result is valid until the next call."""
+        """Train a group of clients for one phase of a personalization method, such as training only the head.
+
+        The next call overwrites the result.
+        """
         adjustments = phase.merge_adjustments(adjustments, slice(0, len(clients)))
-        return self._get_trainer(phase).train(phase.start, clients, round, None, adjustments, custom_inputs)
+        return self._get_trainer_for_phase(phase).train(phase.start, clients, round, None, adjustments, custom_inputs)
 
     def train_together(
         self,
@@ -103,11 +106,13 @@ class PhaseTrainers:
 
         The results are the same as if each group trained separately.
         """
-        kernel, parts = self._get_trainer(phase).kernel, []
+        kernel, parts = self._get_trainer_for_phase(phase).kernel, []
         for lane, adjustments, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
             combined = phase.merge_adjustments(adjustments, rows)
-            parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _make_constant_builder(combined)))
+            parts.append(
+                Lane(kernel, start, lane.clients, lane.round, lane.capacity, _make_constant_adjustments_fn(combined))
+            )
         results = []
         for result in train_joined_lanes(parts, batcher):
             if isinstance(result, Exception):
@@ -119,7 +124,7 @@ class PhaseTrainers:
         clients, deltas, losses, steps, examples = map(np.concatenate, fields)
         return LaneResult(clients, deltas, losses, steps, examples)
 
-    def _get_trainer(self, phase: TrainingPhase) -> Trainer:
+    def _get_trainer_for_phase(self, phase: TrainingPhase) -> Trainer:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches
         if key not in self._trainers:
             work = replace(self._work, proximal_mu=0.0) if phase.is_copy else self._work
@@ -137,5 +142,5 @@ def list_lane_slices(lanes: Sequence[Lane]) -> list[slice]:
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 
 
-def _make_constant_builder(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
+def _make_constant_adjustments_fn(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
     return lambda _: adjustments

@@ -69,17 +69,17 @@ def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, reme
 def find_model_parts(module: nn.Module, layout: Layout) -> ModelParts:
     """Return the names of a module's tensors, of its head, and of its normalization layers."""
     names = _list_tensor_names(layout)
-    layers = {path for path, layer in module.named_modules() if _is_normalization(layer)}
+    layers = {path for path, layer in module.named_modules() if _is_normalization_layer(layer)}
     normalization = tuple(name for name in names if _get_layer_path(name) in layers)
-    return ModelParts(names, _find_head(layout), normalization)
+    return ModelParts(names, _find_model_head_tensors(layout), normalization)
 
 
 def _list_tensor_names(layout: Layout) -> tuple[str, ...]:
-    """Return the names of the tensors that can be private: all parameters, and the buffers that clients may change."""
+    """Return the names of the tensors that personalization can keep on a client: parameters and changeable buffers."""
     return layout.names + layout.buffers.writable_names
 
 
-def _find_head(layout: Layout) -> tuple[str, ...]:
+def _find_model_head_tensors(layout: Layout) -> tuple[str, ...]:
     """Return the tensor names of the model's head: the submodule `head` or `classifier`, or the last trainable layer.
 
     If that would be the whole model, as in a linear model, the head is the last parameter, which is the bias.
@@ -98,7 +98,7 @@ def _get_layer_path(name: str) -> str:
     return name.rpartition(".")[0].partition(".parametrizations.")[0]
 
 
-def _is_normalization(layer: nn.Module) -> bool:
+def _is_normalization_layer(layer: nn.Module) -> bool:
     # TorchScript replaces the class of a layer, but keeps its name.
     classes = [getattr(layer, "original_name", ""), *(cls.__name__ for cls in type(layer).__mro__)]
     return any(_NORMALIZATION.search(str(name)) for name in classes)

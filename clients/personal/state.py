@@ -21,7 +21,7 @@ PRIVATE_TENSORS, PERSONAL_BUFFERS = "model.private", "model.buffers"
 
 
 class PersonalStateLayout:
-    """The positions of the named parts within a client's flat personalization state.
+    """Records where each part of a client's personalization state, such as its private layers, lies in one flat vector.
 
     A state holds the client's private tensors, followed by the method's own vectors, such as Ditto's personal model. If
     the method has such vectors, the state also holds the buffers of the personal model.
@@ -66,7 +66,8 @@ class PersonalStateLayout:
             shape = getattr(parts.get(name), "shape", None)
             if name not in shapes:
                 raise ValueError(
-                    f"lane.state has the unknown entry {name!r}; your `start` method must return its initial value"
+                    f"your personalization method set lane.state[{name!r}], but its `start` method did not declare "
+                    "that entry; return an initial value for it from `start`"
                 )
             if shape != shapes[name]:
                 raise ValueError(f"lane.state[{name!r}] must be an array of shape {shapes[name]}, got {shape}")

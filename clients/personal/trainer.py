@@ -118,13 +118,13 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         return self.segments.extract(self.full_model_trainer.create_initial_model(*numbers), "shared").copy()
 
     def build_full_model(self, params: Parameters) -> Parameters:
-        """Return a full flat model that has the shared values `params`, and initial values in all other tensors."""
+        """Expand the server's shared parameters to a full flat model, with initial values in all other tensors."""
         whole = self._initial.copy()
         self.segments.insert(whole, "shared", params)
         return whole
 
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Return the `state_dict()` of the model with the shared tensors `params` and initial values elsewhere."""
+        """Convert the server's shared parameters to a full `state_dict`, with initial values in other tensors."""
         return self.full_model_trainer.to_state_dict(self.build_full_model(params))
 
     @property
@@ -147,11 +147,13 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
 
     def build_client_models(self, params: Parameters, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return each client's full personalized model, and a mask of the clients that have a stored personal state."""
-        states, seen = self._read_states(clients)
+        states, seen = self._read_personal_states(clients)
         parts = self._state_layout.unpack(states)
-        models, size = self._assemble_models(params, parts[PRIVATE_TENSORS]), self.segments.full_layout.size
-        state = {name: self._prepare_for_method(parts[name]) for name in self._state_layout.method_vector_names}
-        evaluated = self.method.get_evaluation_params(self._prepare_for_method(models[:, :size]), state)
+        models, size = self._assemble_full_client_models(params, parts[PRIVATE_TENSORS]), self.segments.full_layout.size
+        state = {
+            name: self._copy_array_if_method_is_plugin(parts[name]) for name in self._state_layout.method_vector_names
+        }
+        evaluated = self.method.get_evaluation_params(self._copy_array_if_method_is_plugin(models[:, :size]), state)
         if getattr(evaluated, "shape", None) != (len(clients), size):
             raise PluginError(
                 f"{self.method.method}: `get_evaluation_params` must return an array of shape {(len(clients), size)}, "
@@ -175,7 +177,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         single_clients = (clients[row : row + 1] for row in range(len(clients)))
         losses = [
             self.full_model_trainer.compute_losses(
-                self._assemble_models(params, self._read_private_tensors(client))[0], client
+                self._assemble_full_client_models(params, self._read_private_tensors(client))[0], client
             )
             for client in single_clients
         ]
@@ -186,7 +188,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     ) -> npt.NDArray[np.float32]:
         """Return each client's diagonal Fisher information at its trained model, for the shared parameters only."""
         assert personal is not None, "`train` returns the new states"
-        whole = self._assemble_models(params, self._state_layout.unpack(personal)[PRIVATE_TENSORS])[
+        whole = self._assemble_full_client_models(params, self._state_layout.unpack(personal)[PRIVATE_TENSORS])[
             :, : self.segments.full_layout.size
         ]
         self.segments.insert(whole, "shared", params[: self.layout.size] + deltas)
@@ -207,8 +209,10 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         Return their shared updates and new personal states.
         """
         assert optimizer_state is None, "only gossip keeps optimizer states, and gossip is not personalized"
-        run = partial(self._phases.train, clients, round, self._extend_to_full_model(adjustments), custom_inputs)
-        return self._run_personalization_method(run, params, self._read_states(clients)[0], round)
+        run = partial(
+            self._phases.train, clients, round, self._pad_adjustments_to_full_model(adjustments), custom_inputs
+        )
+        return self._run_personalization_method(run, params, self._read_personal_states(clients)[0], round)
 
     def train_together(
         self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: LaneBatcher
@@ -219,7 +223,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         """
         trainers = [cast(PersonalTrainer, lane.kernel) for lane in lanes]
         states = np.concatenate(
-            [trainer._read_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
+            [trainer._read_personal_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
         )
         lane_starts = [
             lane.params if adjustments.start is None else adjustments.start
@@ -229,7 +233,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         if any(start is not starts for start in lane_starts):
             shapes = [(len(lane.clients), self.layout.total_size) for lane in lanes]
             starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
-        run = partial(self._phases.train_together, lanes, [*map(self._extend_to_full_model, lane_adjustments)], batcher)
+        run = partial(
+            self._phases.train_together, lanes, [*map(self._pad_adjustments_to_full_model, lane_adjustments)], batcher
+        )
         result = self._run_personalization_method(run, starts, states, lanes[0].round)
         return [result.select_clients(rows) for rows in list_lane_slices(lanes)]
 
@@ -239,7 +245,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         """Call the personalization method's `train`, given the clients' shared parameters and their personal states."""
         parts = self._state_layout.unpack(states)
         start = self._assemble_starting_models(starts, parts[PRIVATE_TENSORS])
-        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._prepare_for_method)
+        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._copy_array_if_method_is_plugin)
         self.method.train(lane)
         result, parts = lane.finish()
         states = self._state_layout.pack(parts, len(states))
@@ -250,8 +256,8 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             )
         return replace(result, personal_state=states)
 
-    def _read_states(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
-        """Return each client's personal state, and a mask of the clients that have a stored state.
+    def _read_personal_states(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
+        """Return each client's personalization state, such as its private layers, and a mask of those that stored one.
 
         A client without a stored state gets the initial state.
         """
@@ -267,10 +273,10 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         return rows, seen
 
     def _read_private_tensors(self, clients: Ids) -> Rows:
-        return self._state_layout.unpack(self._read_states(clients)[0])[PRIVATE_TENSORS]
+        return self._state_layout.unpack(self._read_personal_states(clients)[0])[PRIVATE_TENSORS]
 
-    def _assemble_models(self, shared: Parameters, private: Rows) -> Rows:
-        """Combine shared, private and frozen tensors into one full flat model per client."""
+    def _assemble_full_client_models(self, shared: Parameters, private: Rows) -> Rows:
+        """Build each client's full personalized model (a flat vector) from the shared, private and frozen tensors."""
         whole = as_array(torch.empty((len(private), self.segments.full_layout.total_size), device=self._arrays.device))
         self.segments.insert(whole, "shared", shared)
         self.segments.insert(whole, "private", private)
@@ -278,15 +284,18 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         return whole
 
     def _assemble_starting_models(self, shared: Parameters, private: Rows) -> Rows:
-        """Return the clients' full starting models: one row per client, or one vector if all are equal."""
+        """Return the models, including private layers, from which clients start local training.
+
+        The result has one row per client, or is one vector if all models are equal.
+        """
         if self.segments.is_fully_shared:
             return shared
         if shared.ndim == 1 and not private.shape[1]:
-            model: Rows = self._assemble_models(shared, private[:1])[0]
+            model: Rows = self._assemble_full_client_models(shared, private[:1])[0]
             return model
-        return self._assemble_models(shared, private)
+        return self._assemble_full_client_models(shared, private)
 
-    def _extend_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
+    def _pad_adjustments_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
         """Pad a strategy's changes to local training, such as a drift correction, with zeros for unshared tensors."""
 
         def pad(rows: Rows) -> Rows:
@@ -309,6 +318,6 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             adjustments = replace(adjustments, adaptive_lr=replace(adjustments.adaptive_lr, server_update=last))
         return adjustments if adjustments.shift is None else replace(adjustments, shift=pad(adjustments.shift))
 
-    def _prepare_for_method(self, rows: Rows) -> Rows:
+    def _copy_array_if_method_is_plugin(self, rows: Rows) -> Rows:
         """Prepare an array for the personalization method. A custom method gets a NumPy copy, which it may modify."""
         return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows

@@ -41,7 +41,11 @@ class ZerothOrderWork:
     def train(
         self, module: Any, batches: Any, start: Vector, round: int, rng: np.random.Generator, state: Any
     ) -> LocalTrainingResult:
-        """Take one zeroth-order step per batch. Return the estimated slope along each random direction, to be sent."""
+        """Train a client without backpropagation, with one zeroth-order step per batch.
+
+        Return the estimated slope of the loss along each random direction. The client sends these instead of its
+        update.
+        """
         import torch
 
         slopes, losses = [], []
@@ -64,7 +68,10 @@ class ZerothOrderWork:
         return LocalTrainingResult(scalars=np.array(slopes, np.float32), metrics=metrics)
 
     def restore(self, scalars: Vector, start: Vector, lr: float, rng: np.random.Generator) -> Vector:
-        """Rebuild a client's update from the slopes that it sent, by drawing the same random directions again."""
+        """Rebuild a zeroth-order client's update from the directional derivatives of the loss that it sent.
+
+        The random directions are drawn again from the same seed.
+        """
         total = np.zeros(len(start), np.float32)
         for slope in scalars:
             total += slope * rng.standard_normal(len(start), np.float32)
@@ -85,10 +92,16 @@ class ZerothOrder(TrainingMethod):
         return ZerothOrderWork(client.samples or 8, client.epsilon or 1e-3)
 
     def count_scalars(self, client: Any) -> int:
-        """Return the number of scalars that a client sends per round: `client.samples` for each local step."""
+        """Return how many numbers a zeroth-order client sends per round: `client.samples` for each local step."""
         return (client.samples or 8) * (client.local_steps or 1)
 
     def find_problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
-        """Reject `local_epochs`, because the number of scalars sent would depend on the size of the client's data."""
+        """Reject `client.local_epochs` for zeroth-order training, which sends a fixed number of scalars per batch.
+
+        With epochs, the size of a client's message would depend on the size of its data.
+        """
         if client.local_epochs is not None:
-            yield "local_epochs", "zeroth_order sends scalars for a fixed number of batches; use local_steps instead"
+            yield (
+                "local_epochs",
+                "zeroth_order training needs a fixed number of batches per round; use local_steps instead",
+            )

@@ -110,10 +110,10 @@ def test_spilling_stored_updates_changes_no_result(tier, monkeypatch):
 
 
 def test_no_evaluation_runs_on_the_cpu(monkeypatch):
-    devices, holding = [], Evaluator._loaded_model
+    devices, holding = [], Evaluator._load_model_for_evaluation
     monkeypatch.setattr(
         Evaluator,
-        "_loaded_model",
+        "_load_model_for_evaluation",
         lambda self, params: devices.append(self.array_device.device.type) or holding(self, params),
     )
     final = run(scenario(evaluate=PER_CLIENT))["final"]
@@ -126,6 +126,6 @@ def test_evaluation_and_probe_do_not_depend_on_the_number_of_hosts(monkeypatch):
     data = {"dataset": "digits", "clients": 40, "partition": {"kind": "iid"}}
     source = scenario(data=data, evaluate=PER_CLIENT, probe={"every": 2, "draws": 4}, client={"lane": 8}, rounds=2)
     one = run(source)
-    monkeypatch.setattr(Evaluator, "_loaded_model", lambda *_: pytest.fail("the driver evaluated"))
+    monkeypatch.setattr(Evaluator, "_load_model_for_evaluation", lambda *_: pytest.fail("the driver evaluated"))
     two = run(source, engine={"kind": "processes", "nodes": 2, "hosts": 2, "device": "cuda"}, device=None)
     assert (two["final"], two["probe"]) == (one["final"], one["probe"])
