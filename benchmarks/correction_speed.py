@@ -43,7 +43,9 @@ class Bench:
     def round(self, number: int) -> float:
         """Run one round as the engine does, and return its CPU seconds."""
         began = process_time()
-        replies = self.grid.collect(self.grid.send_work(self.strategy.choose_participants(number, self.grid))).replies
+        replies = self.grid.collect(
+            self.grid.send_training_tasks(self.strategy.choose_participants(number, self.grid))
+        ).replies
         self.strategy.step(number, replies)
         return process_time() - began
 

@@ -109,7 +109,7 @@ class Replay:
                 )
                 rows = [
                     data.rows(ids, drawn.positions[:, k, :size])
-                    for k, size in enumerate(drawn.batch_sizes.get_client_sizes(0))
+                    for k, size in enumerate(drawn.batch_sizes.get_client_batch_sizes(0))
                 ]
                 self._epochs.append([(torch.tensor(one.x[0]), torch.tensor(one.y[0])) for one in rows])
         self._length = len(self._epochs[0])

@@ -19,10 +19,15 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
+from fedsim.clients.gossip.merge import (
+    ModelAveragingInputs,
+    ParameterTensorSlices,
+    compute_tensor_means_and_variances,
+    merge_models,
+)
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs.topology import Regular
-from fedsim.strategies.peers.mixing import build_mixing_rows
+from fedsim.strategies.peers.mixing import build_mixing_matrix
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "plain": {"preset": "plain"},
@@ -103,23 +108,23 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
     layout = Layout(
         ("a", "a.bias", "b", "b.bias", "c", "c.bias"), ((108, 64), (108,), (108, 108), (108,), (10, 108), (10,))
     )
-    tensors, nothing = TensorSlices.from_layout(layout, "weights"), TensorSlices((), (), layout.size)
+    tensors, nothing = ParameterTensorSlices.from_layout(layout, "weights"), ParameterTensorSlices((), (), layout.size)
     graph = Regular(degree=8).get_graph(EnvironmentInfo(1, count), 1)
-    mixed = build_mixing_rows(
+    mixed = build_mixing_matrix(
         graph.receivers, graph.senders, np.ones_like(graph.senders), graph.out_degrees[graph.senders], 1
     )
     models = np.random.default_rng(1).normal(size=(count, layout.size)).astype(np.float32)
     out = np.empty_like(models)
 
-    def once(parts: TensorSlices, correct: bool) -> tuple[float, float]:
+    def once(parts: ParameterTensorSlices, correct: bool) -> tuple[float, float]:
         began = process_time()
-        found = compute_moments(models, parts)
+        found = compute_tensor_means_and_variances(models, parts)
         owned = process_time()
         made = []
         for k in range(count):
             entries = slice(mixed.starts[k], mixed.starts[k + 1])
             who, share = mixed.senders[entries], mixed.weights[entries]
-            made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
+            made.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, share))
         merge_models(made, out, parts, correct=correct)
         return process_time() - owned, owned - began
 

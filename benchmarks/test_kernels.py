@@ -12,7 +12,12 @@ import numpy as np
 import pytest
 
 from benchmarks.workloads import WORKLOADS
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
+from fedsim.clients.gossip.merge import (
+    ModelAveragingInputs,
+    ParameterTensorSlices,
+    compute_tensor_means_and_variances,
+    merge_models,
+)
 from fedsim.clients.training import Trainer
 from fedsim.core import EnvironmentInfo, Layout, LinearSum
 from fedsim.core.sums import combine_node_replies
@@ -28,11 +33,11 @@ Benchmark = Any
 @pytest.mark.parametrize("neighbors", [2, 8])
 def test_merge(benchmark: Benchmark, neighbors: int) -> None:
     layout = Layout(("a.weight", "a.bias", "b.weight", "b.bias"), ((200, 784), (200,), (10, 200), (10,)))
-    tensors = TensorSlices.from_layout(layout, "weights")
+    tensors = ParameterTensorSlices.from_layout(layout, "weights")
     models = np.random.default_rng(0).standard_normal((neighbors + 1, layout.size)).astype(np.float32)
-    known = compute_moments(models, tensors)
+    known = compute_tensor_means_and_variances(models, tensors)
     weights = np.full(neighbors + 1, 1 / (neighbors + 1))
-    row = MergeInputs(list(models), known.means, known.variances, weights, weights)
+    row = ModelAveragingInputs(list(models), known.means, known.variances, weights, weights)
     out = np.empty((1, layout.size), np.float32)
     merged = benchmark(lambda: merge_models([row], out, tensors, correct=True))
     assert (merged.factors > 1).all()

@@ -28,7 +28,7 @@ CROP_PADDING = 4
 
 
 @dataclass(frozen=True)
-class RoundAugmenter:
+class TrainingImageAugmenter:
     """Applies the configured image augmentations to the training batches of one round.
 
     `names` are keys of `AUGMENTATIONS`, such as "crop" and "flip". They are applied in the given order.
@@ -54,7 +54,7 @@ class RoundAugmenter:
         steps = np.arange(first_step, first_step + positions.shape[1])[None, :, None]
         flat = x.reshape(-1, *x.shape[3:])
         for name in self.names:
-            key = rng.derive_key(self.seed, f"augment.{name}", self.round)
+            key = rng.derive_rng_key(self.seed, f"augment.{name}", self.round)
             # Every augmentation gets two random numbers per image, so that all have the same signature.
             draws = [rng.draw_uniforms(key, clients[:, None, None], steps, positions, k).reshape(-1) for k in range(2)]
             flat = AUGMENTATIONS[name](flat, draws, black)

@@ -66,7 +66,7 @@ class BatchSizes:
         """Return the batch sizes of the selected clients, with one row per client and one column per local step."""
         return self.sizes.repeat(len(indices), axis=0) if self.is_uniform else self.sizes[indices]
 
-    def get_client_sizes(self, index: int) -> list[int]:
+    def get_client_batch_sizes(self, index: int) -> list[int]:
         """Return the size of each batch that one client trains on in this round."""
         return [int(size) for size in self.sizes[0 if self.is_uniform else index] if size]
 
@@ -106,7 +106,7 @@ class Batches:
         )
 
     @cached_property
-    def order_by_steps(self) -> Integers | None:
+    def client_order_by_step_count(self) -> Integers | None:
         """The indices that sort the clients by descending number of steps, or None if they are already sorted."""
         if self.batch_sizes.is_uniform or (self.batch_sizes.steps[1:] <= self.batch_sizes.steps[:-1]).all():
             return None
@@ -168,7 +168,9 @@ def draw_batches(
     if fits_one_batch.all():
         return Batches(offsets, BatchSizes.from_sizes(sizes), _get_round_of_first_client(round))
     key = (
-        rng.derive_key(seed, "batches.carried") if work.carry_batches else rng.derive_round_keys(seed, "batches", round)
+        rng.derive_rng_key(seed, "batches.carried")
+        if work.carry_batches
+        else rng.derive_round_rng_keys(seed, "batches", round)
     )
     sequences, sequence_starts = _draw_example_sequences(
         key, clients, counts, (starts + sizes).max(axis=1), ~fits_one_batch, first
@@ -194,7 +196,7 @@ def _draw_equal_sized_batches(
         return Batches(
             np.broadcast_to(indices, (len(clients), *indices.shape)), batch_sizes, _get_round_of_first_client(round)
         )
-    key = rng.derive_round_keys(seed, "batches", round)
+    key = rng.derive_round_rng_keys(seed, "batches", round)
     epochs = [rng.draw_permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     sequences = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
     return Batches(sequences.take(indices, axis=1), batch_sizes, _get_round_of_first_client(round))

@@ -24,15 +24,15 @@ import numpy as np
 
 from fedsim.clients.client_evaluation import LAST_SEEN, compute_trained_models
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import ValidatingTrainer
+from fedsim.clients.delivery import UpdateValidatingTrainer
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import COMPLETED_ROUNDS, Node, StartedTask
+from fedsim.clients.node import COMPLETED_ROUNDS, Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, NO_INSTRUCTIONS, ClientInstructions, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.messages import BufferedWork, JobAssignment
+from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
 from fedsim.core.sums import LinearSum, SumRequest, add_statistics, join_partial_replies
 
 EARLY_UPDATES, EARLY_STATISTICS = "trained ahead", "statistics of trained ahead"
@@ -103,16 +103,18 @@ class BufferedNode(Node):
             else 0
         )
 
-    def begin_task(self, task: Task) -> StartedTask:
+    def begin_task(self, task: Task) -> PreparedTrainingTask:
         """Accept the server's request for the client updates of one asynchronous step.
 
         The clients train later, in `finish_task`.
         """
         if task.buffered is None:
             return super().begin_task(task)
-        return StartedTask(self, task, ValidatingTrainer(self.trainer, None, task.params, _NO_CLIENTS, task.round), 0.0)
+        return PreparedTrainingTask(
+            self, task, UpdateValidatingTrainer(self.trainer, None, task.params, _NO_CLIENTS, task.round), 0.0
+        )
 
-    def finish_task(self, started: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
+    def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the asynchronous clients whose updates reach the server in this step, and return the updates' sums."""
         began, task, work = perf_counter(), started.task, started.task.buffered
         assert work is not None, "a buffered server sends buffered work"
@@ -162,14 +164,14 @@ class BufferedNode(Node):
     def _get_update_arrival_round(self, task: Task) -> int:
         return self._step
 
-    def _train_jobs_ahead_of_arrival(self, work: BufferedWork, crashed: Sequence[Failure]) -> dict[int, Failure]:
+    def _train_jobs_ahead_of_arrival(self, work: AsyncTrainingJobs, crashed: Sequence[Failure]) -> dict[int, Failure]:
         """Train asynchronous clients before their updates are due at the server, and store the updates.
 
         Return the failures by job number.
         """
         failed: dict[int, Failure] = {}
 
-        def classify(job: JobAssignment) -> Hashable:
+        def classify(job: ClientTrainingJob) -> Hashable:
             instructions = work.instructions.get(job.version, NO_INSTRUCTIONS)
             return (
                 instructions.proximal_mu,
@@ -188,7 +190,7 @@ class BufferedNode(Node):
                     clients[first : first + self.trainer.clients_per_call],
                 )
                 instructions = work.instructions.get(lane[0].version, NO_INSTRUCTIONS)
-                delivery = ValidatingTrainer(
+                delivery = UpdateValidatingTrainer(
                     self.trainer,
                     None,
                     self._gather_starting_models(lane, work.models),
@@ -206,13 +208,15 @@ class BufferedNode(Node):
                 failed |= {jobs[int(clients.searchsorted(failure.client))].number: failure for failure in failures}
         return failed
 
-    def _gather_starting_models(self, jobs: Sequence[JobAssignment], models: Mapping[int, Parameters]) -> Parameters:
+    def _gather_starting_models(
+        self, jobs: Sequence[ClientTrainingJob], models: Mapping[int, Parameters]
+    ) -> Parameters:
         """Return the starting models of some asynchronous training jobs, on the training device.
 
         The result is one vector if all jobs start from the same model version. Otherwise, it has one row per job.
         """
         if len({job.version for job in jobs}) == 1:
-            return self.device.move_array_cached("model", models[jobs[0].version])
+            return self.device.move_array_or_reuse_copy("model", models[jobs[0].version])
         return self.device.move_array(np.stack([models[job.version] for job in jobs]))
 
     def _store_precomputed_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
@@ -226,7 +230,7 @@ class BufferedNode(Node):
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
         self.memories[EARLY_STATISTICS].write(slots_of_lane, statistics.view(np.float32))
 
-    def _read_precomputed_updates(self, clients: Ids, jobs: Sequence[JobAssignment]) -> Iterator[LaneResult]:
+    def _read_precomputed_updates(self, clients: Ids, jobs: Sequence[ClientTrainingJob]) -> Iterator[LaneResult]:
         """Yield the stored updates of clients that trained before their updates were due at the server.
 
         The updates come in the same groups (lanes) as if the clients trained now.
@@ -283,7 +287,7 @@ class BufferedNode(Node):
             buffered=None,
         )
 
-    def _sum_arriving_updates(self, part: Task, jobs: Sequence[JobAssignment], work: BufferedWork) -> Reply:
+    def _sum_arriving_updates(self, part: Task, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs) -> Reply:
         """Add some asynchronous client updates to the sums that the server requests, and return them as a reply.
 
         Either all of these updates were computed ahead of time, or all are computed now from the same global model.
@@ -297,7 +301,7 @@ class BufferedNode(Node):
             started.delivery.faults = lambda _, clients: faults(self._step, clients)
         if stored:
             return super().finish_task(
-                started, self._read_precomputed_updates(started.delivery.remaining_clients, jobs)
+                started, self._read_precomputed_updates(started.delivery.clients_left_to_train, jobs)
             )
         if jobs[0].repeat:
             started.delivery.build_adjustments = partial(
@@ -310,7 +314,7 @@ _NO_CLIENTS: Ids = np.zeros(0, np.int64)
 
 
 def _group_jobs_for_batched_training(
-    jobs: Sequence[JobAssignment], classify: Callable[[JobAssignment], Hashable]
+    jobs: Sequence[ClientTrainingJob], classify: Callable[[ClientTrainingJob], Hashable]
 ) -> list[list[int]]:
     """Split asynchronous training jobs into groups that can train together, and return each group's job indices.
 
@@ -318,7 +322,7 @@ def _group_jobs_for_batched_training(
 
     Each client's first job comes in the first groups, its second job in later ones, and so on.
 
-    >>> jobs = [JobAssignment(0, 7, 0), JobAssignment(1, 7, 1), JobAssignment(2, 8, 1), JobAssignment(3, 9, 0)]
+    >>> jobs = [ClientTrainingJob(0, 7, 0), ClientTrainingJob(1, 7, 1), ClientTrainingJob(2, 8, 1), ClientTrainingJob(3, 9, 0)]
     >>> _group_jobs_for_batched_training(jobs, lambda job: job.version)
     [[0, 3], [2], [1]]
     """
@@ -330,7 +334,7 @@ def _group_jobs_for_batched_training(
     return [groups[key] for key in sorted(groups, key=lambda key: key[0])]
 
 
-def _build_task_for_model_version(part: Task, job: JobAssignment, work: BufferedWork) -> Task:
+def _build_task_for_model_version(part: Task, job: ClientTrainingJob, work: AsyncTrainingJobs) -> Task:
     """Return an ordinary training task for asynchronous clients that all start from the same global model."""
     instructions = replace(
         work.instructions.get(job.version, NO_INSTRUCTIONS), per_client=part.instructions.per_client
@@ -343,7 +347,7 @@ def _build_training_adjustments(instructions: ClientInstructions, clients: Ids) 
 
 
 def _add_batch_seeds_to_adjustments(
-    jobs: Sequence[JobAssignment], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
+    jobs: Sequence[ClientTrainingJob], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
     """Return the training adjustments of asynchronous clients, with the round number that seeds each one's batches.
 

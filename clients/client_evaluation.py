@@ -11,9 +11,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients import gpu
-from fedsim.clients.evaluation import ChunkResults, EvaluationRunner, Evaluator
+from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationRunner, Evaluator
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.selection import count_fitting_items
+from fedsim.clients.kernels.selection import count_clients_fitting_in_memory
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
@@ -113,18 +113,20 @@ def evaluate_client_models(
     get_models : takes some client IDs and returns their full models, one row per client.
     fine_tuning : local training to apply to a copy of each model first, with the learning rate of `round`.
     """
-    size = count_fitting_items(_GROUP_BYTES, 4 * evaluator.layout.total_size)
+    size = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * evaluator.layout.total_size)
     if fine_tuning is not None:
         size = evaluator.get_fine_tuning_trainer(fine_tuning).clients_per_call
     measurements = []
-    with gpu.explaining_gpu_errors("while evaluating"):
+    with gpu.translate_gpu_errors("while evaluating"):
         for first in range(0, len(clients), size):
             group = clients[first : first + size]
-            measurements += measure_client_models(evaluator, get_models(group), group, fine_tuning, max(1, round))
+            measurements += measure_client_models_per_batch(
+                evaluator, get_models(group), group, fine_tuning, max(1, round)
+            )
     return combine_client_measurements(evaluator.metrics[0], measurements, clients)
 
 
-def measure_client_models(
+def measure_client_models_per_batch(
     evaluator: Evaluator, models: Parameters, clients: Ids, fine_tuning: LocalTrainingConfig | None, round: int
 ) -> list[tuple[int, BatchStatistics]]:
     """Evaluate each client's model on that client's examples, and return (client, measurement) for every batch.
@@ -158,18 +160,20 @@ def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
     return models
 
 
-def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> ChunkResults:
+def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> EvaluationChunkResults:
     return evaluator.evaluate_per_client(params, _iterate_evaluation_batches(evaluator, clients, chunks))
 
 
 def _fine_tune_and_evaluate(
     evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalTrainingConfig, round: int
-) -> ChunkResults:
-    params = evaluator.array_device.move_array_cached("model", params)
+) -> EvaluationChunkResults:
+    params = evaluator.array_device.move_array_or_reuse_copy("model", params)
     measurements = [
-        pair for number in chunks for pair in measure_client_models(evaluator, params, groups[number], work, round)
+        pair
+        for number in chunks
+        for pair in measure_client_models_per_batch(evaluator, params, groups[number], work, round)
     ]
-    return ChunkResults(
+    return EvaluationChunkResults(
         measurements
     )  # Generators and buffers are reset for each client, so the chunks are independent.
 
@@ -218,13 +222,13 @@ def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int) -> LocalTra
     return replace(work, local_steps=None, local_epochs=epochs, carry_batches=False, clip_update=None)
 
 
-def summarize_distribution(name: str, values: Vector, better: str | None) -> dict[str, float]:
+def summarize_per_client_metric(name: str, values: Vector, better: str | None) -> dict[str, float]:
     """Summarize a per-client metric by its mean, standard deviation, quantiles and worst tenth. NaN is ignored.
 
     `sd` is the population standard deviation, and quantiles are interpolated. `worst_decile` is the mean over the worst
     tenth of the clients, rounded up. If `better` is "lower", the worst clients are those with the highest values.
 
-    >>> summary = summarize_distribution("client_accuracy", np.arange(20) / 20, "higher")
+    >>> summary = summarize_per_client_metric("client_accuracy", np.arange(20) / 20, "higher")
     >>> [f"{summary['client_accuracy_' + key]:.3f}" for key in ("mean", "q10", "q50", "q90", "worst_decile")]
     ['0.475', '0.095', '0.475', '0.855', '0.025']
     """

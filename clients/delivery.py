@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients import gpu
-from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.custom.model import describe_nonfinite_entries
 from fedsim.clients.deadline import ClientTimeoutError, enforce_deadline
 from fedsim.clients.kernels import LaneResult
@@ -24,7 +24,7 @@ from fedsim.core import Failure
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.errors import PluginError, format_error, locate_error
+from fedsim.plugins.errors import PluginError, format_error, locate_error_in_user_code
 
 FaultInjector = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 """A function that returns a round's injected faults, as a mask for each kind of fault.
@@ -38,7 +38,7 @@ METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "metric_sum.", "metric_count."
 
 
 @dataclass(frozen=True)
-class DeliveryResult:
+class ClientTrainingOutcome:
     """The outcome of training some clients: which ones failed, summed statistics of the others, and the time taken."""
 
     failures: tuple[Failure, ...]
@@ -47,7 +47,7 @@ class DeliveryResult:
 
 
 @dataclass
-class ValidatingTrainer:
+class UpdateValidatingTrainer:
     """Trains some clients for one round, and passes on only the valid updates.
 
     A client is reported as a failure if it raises an error, takes longer than `timeout_s`, or returns NaN or infinity.
@@ -71,7 +71,7 @@ class ValidatingTrainer:
     optimizer_state: npt.NDArray[np.float32] | None = None
     timeout_s: float | None = field(default=None, kw_only=True)
     known_failures: Sequence[Failure] = field(default=(), kw_only=True)
-    custom_inputs: CustomWorkInputs | None = field(default=None, kw_only=True)
+    custom_inputs: CustomTrainingInputs | None = field(default=None, kw_only=True)
     build_adjustments: Callable[[Ids], TrainingAdjustments] | None = field(default=None, kw_only=True)
     buffers: npt.NDArray[np.float32] | None = field(default=None, kw_only=True)
     _nan_clients: Ids | None = field(default=None, init=False)
@@ -79,7 +79,7 @@ class ValidatingTrainer:
     _statistics: dict[str, float] = field(default_factory=lambda: defaultdict(float), init=False)
 
     @cached_property
-    def remaining_clients(self) -> Ids:
+    def clients_left_to_train(self) -> Ids:
         """The IDs of the clients to train: all except those that failed earlier or are lost to an injected fault."""
         self._failures += self.known_failures
         failed = [failure.client for failure in self.known_failures]
@@ -88,13 +88,15 @@ class ValidatingTrainer:
             alive, self._nan_clients = self._inject_faults(self.faults, alive)
         return alive
 
-    def run(self, on_lane: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> DeliveryResult:
+    def run(
+        self, on_lane: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None
+    ) -> ClientTrainingOutcome:
         """Train the clients in groups (lanes), and call `on_lane` with each group's valid results, in order of ID.
 
-        Pass the results as `lanes` if `remaining_clients` are trained elsewhere, batched with the clients of other
+        Pass the results as `lanes` if `clients_left_to_train` are trained elsewhere, batched with the clients of other
         nodes.
         """
-        trained, train_s = self._train_with_retries(self.remaining_clients, lanes), 0.0
+        trained, train_s = self._train_with_retries(self.clients_left_to_train, lanes), 0.0
         while True:
             began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `on_lane`.
             lane = next(trained, None)
@@ -105,7 +107,7 @@ class ValidatingTrainer:
             if len(valid.clients):
                 on_lane(valid)
         self._failures.sort(key=lambda failure: failure.client)
-        return DeliveryResult(tuple(self._failures), dict(self._statistics), train_s)
+        return ClientTrainingOutcome(tuple(self._failures), dict(self._statistics), train_s)
 
     def _inject_faults(self, faults: FaultInjector, clients: Ids) -> tuple[Ids, Ids]:
         """Simulate the configured client faults, and record crashes and lost messages as failures.
@@ -131,7 +133,7 @@ class ValidatingTrainer:
             group = pending.pop(0)
             num_trained = 0
             try:
-                lanes = self.train_unchecked(group) if ready is None else ready
+                lanes = self.train_without_update_checks(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
                     with enforce_deadline(self._compute_training_time_limit(len(group) - num_trained)):
@@ -169,7 +171,7 @@ class ValidatingTrainer:
         """
         try:
             with enforce_deadline(self.timeout_s):
-                for _ in self.train_unchecked(np.array([client], np.int64)):
+                for _ in self.train_without_update_checks(np.array([client], np.int64)):
                     continue
         except Exception as error:
             _reraise_if_error_stops_run(error)
@@ -177,7 +179,7 @@ class ValidatingTrainer:
             return False
         return True
 
-    def train_unchecked(self, group: Ids) -> Iterator[LaneResult]:
+    def train_without_update_checks(self, group: Ids) -> Iterator[LaneResult]:
         """Train some of the clients and yield their results, without injecting faults or validating the updates."""
         rows = self.clients.searchsorted(group)
         return self.trainer.train_lanes(
@@ -253,4 +255,6 @@ def _describe_client_failure(client: int, error: Exception) -> Failure:
     trace = "".join(traceback.format_exception(error)).strip()
     if isinstance(error, PluginError):
         return Failure(int(client), error.kind, f"{error}\n{error.details or trace}")
-    return Failure(int(client), "raised", f"{format_error(error)}\n{trace}" if locate_error(error) else trace)
+    return Failure(
+        int(client), "raised", f"{format_error(error)}\n{trace}" if locate_error_in_user_code(error) else trace
+    )

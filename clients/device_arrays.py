@@ -72,7 +72,7 @@ class ArrayDevice:
             return array
         return as_array(upload_to_gpu(array, self.device))
 
-    def move_array_cached(self, name: str, array: Array) -> Array:
+    def move_array_or_reuse_copy(self, name: str, array: Array) -> Array:
         """Return an array on the training device, and reuse the last copy made under `name` if the values are the same.
 
         Do not write to the result. With this cache, training and evaluation in one process share one GPU copy of the
@@ -183,7 +183,7 @@ class DeviceArray(NDArrayOperatorsMixin):
     def __setitem__(self, key: Any, value: Any) -> None:
         # Kernels allocate in inference mode, and only in that mode can their tensors be modified.
         with torch.inference_mode():
-            self.tensor[self._convert_numpy_index_to_torch(key)] = self.convert_operand(value, self.dtype)
+            self.tensor[self._convert_numpy_index_to_torch(key)] = self.convert_operand_to_tensor(value, self.dtype)
 
     def __array__(self, dtype: npt.DTypeLike | None = None, copy: bool | None = None) -> Array:
         return np.asarray(self.tensor.cpu().numpy(), dtype)
@@ -203,7 +203,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
             *dtypes, _ = ufunc.resolve_dtypes((*map(_get_operand_dtype, inputs), None))
-            result = DeviceArray(function(*map(self.convert_operand, inputs, dtypes)))
+            result = DeviceArray(function(*map(self.convert_operand_to_tensor, inputs, dtypes)))
         elif isinstance(out, DeviceArray):
             result = getattr(ufunc, method)(
                 *_copy_to_numpy(inputs), **_copy_to_numpy(options) | {"out": np.asarray(out)}
@@ -221,7 +221,7 @@ class DeviceArray(NDArrayOperatorsMixin):
             return function(*_copy_to_numpy(args), **_copy_to_numpy(kwargs))
         return DeviceArray(result) if isinstance(result, Tensor) else result
 
-    def convert_operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
+    def convert_operand_to_tensor(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
         """Convert the other operand of an arithmetic operation to a tensor of `dtype` on the same GPU as this array."""
         torch_dtype, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
         if isinstance(value, DeviceArray):
@@ -244,12 +244,12 @@ class DeviceArray(NDArrayOperatorsMixin):
             return key
         index = np.asarray(key)
         if index.dtype != np.bool_:
-            return self.convert_operand(index, np.int64)
+            return self.convert_operand_to_tensor(index, np.int64)
         # With a mask, the CPU would have to wait for the GPU to learn the shape of the result.
         return (
-            self.convert_operand(np.flatnonzero(index), np.int64)
+            self.convert_operand_to_tensor(np.flatnonzero(index), np.int64)
             if index.ndim == 1
-            else self.convert_operand(index, np.bool_)
+            else self.convert_operand_to_tensor(index, np.bool_)
         )
 
 
@@ -307,12 +307,12 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 
 def _promote_to_common_dtype(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
     dtype = np.result_type(*(value if type(value) in (int, float) else _get_operand_dtype(value) for value in values))
-    return [like.convert_operand(value, dtype) for value in values]
+    return [like.convert_operand_to_tensor(value, dtype) for value in values]
 
 
 def _compute_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) -> Any:
     return (
-        torch.where(like.convert_operand(condition, np.bool_), *_promote_to_common_dtype(like, choices))
+        torch.where(like.convert_operand_to_tensor(condition, np.bool_), *_promote_to_common_dtype(like, choices))
         if choices
         else NotImplemented
     )
@@ -355,8 +355,8 @@ def _compute_weighted_bincount(like: DeviceArray, bins: Any, weights: Any = None
     """Implement `np.bincount` with weights on a GPU. `minlength` must cover all bins, which saves a synchronization."""
     if weights is None or not minlength:
         return NotImplemented
-    values = like.convert_operand(weights, np.float64)
-    return values.new_zeros(minlength).index_add_(0, like.convert_operand(bins, np.int64), values)
+    values = like.convert_operand_to_tensor(weights, np.float64)
+    return values.new_zeros(minlength).index_add_(0, like.convert_operand_to_tensor(bins, np.int64), values)
 
 
 def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
@@ -364,7 +364,7 @@ def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: n
     dtypes = [_get_operand_dtype(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
-    left, right = map(like.convert_operand, operands, dtypes)
+    left, right = map(like.convert_operand_to_tensor, operands, dtypes)
     columns = max(1, FLOAT64_CHUNK_BYTES // (8 * max(1, len(right))))
     parts = torch.split(right, columns, 1)
     if subscripts == "i,ij->j":

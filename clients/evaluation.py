@@ -20,7 +20,7 @@ from torch import Tensor
 
 from fedsim.clients import gpu
 from fedsim.clients.device_arrays import ArrayDevice
-from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
+from fedsim.clients.evaluation_batch import choose_batch_size, measure_memory_per_example
 from fedsim.clients.kernels.convolution import choose_forward_function
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.numerics import set_reproducible_numerics
@@ -31,12 +31,12 @@ from fedsim.core.input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
-from fedsim.models.modules.activation_memory import measure_forward_bytes
+from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.buffers import ModuleBuffers
-from fedsim.models.modules.building import build_layout, build_model, list_trainable_parameters
-from fedsim.models.modules.output_check import check_output, describe_model, reject_stateful_loss
+from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
+from fedsim.models.modules.output_check import check_model_output, format_model_name, reject_stateful_loss
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
-from fedsim.plugins.errors import locate_error, wrap_user_error
+from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.portable import release_freed_memory
 from fedsim.task import LearningTask
@@ -48,7 +48,7 @@ _TRIAL_SEED = 1
 
 
 @dataclass(frozen=True)
-class ChunkResults:
+class EvaluationChunkResults:
     """The results of one part of an evaluation, such as some consecutive batches of the test set.
 
     `is_independent` is False if one batch could have affected the next, because the model drew random numbers or
@@ -59,7 +59,7 @@ class ChunkResults:
     is_independent: bool = True
 
 
-EvaluationJob = Callable[["Evaluator", range], ChunkResults]
+EvaluationJob = Callable[["Evaluator", range], EvaluationChunkResults]
 """A picklable function that computes some numbered parts (chunks) of an evaluation with the given evaluator."""
 EvaluationRunner = Callable[[EvaluationJob, int], list[Any]]
 """A function that runs all parts of an evaluation, in this process or on workers, and returns the results in order."""
@@ -118,9 +118,9 @@ class Evaluator:
         outputs, fields = self._loss.count_output_units(targets), find_input_fields(data)
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
-        self._module, self._name = module.to(self._device), describe_model(config, module)
-        self.use_kernel(kernel)
-        self.layout = build_layout(self._module, config.buffer_mode)
+        self._module, self._name = module.to(self._device), format_model_name(config, module)
+        self.use_training_kernel_speedups(kernel)
+        self.layout = build_parameter_layout(self._module, config.buffer_mode)
         self._is_custom = (
             config.is_custom_module or self._loss.is_custom
         )  # Only user code can draw random numbers in eval mode.
@@ -130,7 +130,7 @@ class Evaluator:
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
-    def use_kernel(self, kernel: str) -> None:
+    def use_training_kernel_speedups(self, kernel: str) -> None:
         """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
         self._forward = choose_forward_function(self._module, kernel, self.data.input_shape)
 
@@ -146,8 +146,10 @@ class Evaluator:
         if (
             self._config.training_kernel_name == "sequential"
         ):  # A pretrained model is slow, and one full-length row is enough.
-            return choose_batch_size(measure_forward_bytes(self._module, torch.ones_like(x[:1])), self._sized_for)
-        return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
+            return choose_batch_size(
+                estimate_activation_bytes_per_example(self._module, torch.ones_like(x[:1])), self._sized_for
+            )
+        return choose_batch_size(measure_memory_per_example(self._module, x), self._sized_for)
 
     def check_model_and_loss(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.
@@ -162,12 +164,12 @@ class Evaluator:
         x, y = (copy_to_tensor(array[pair], self._device) for array in (self._test.x, self._test.y))
         with torch.no_grad(), generators.restoring_generators(self._device):
             with rejecting_unseeded_generators():
-                output = check_output(self._module(x), self._name)
-            generators.seed_from_key(_TRIAL_SEED, self._device)
+                output = check_model_output(self._module(x), self._name)
+            generators.seed_global_generators(_TRIAL_SEED, self._device)
             loss_state = self._loss.hash_internal_state()
             try:
                 losses = self._loss.compute_per_example(output, y)
-                is_random = generators.has_drawn_since_seeding(_TRIAL_SEED, self._device)
+                is_random = generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
                 reject_stateful_loss(self._loss, loss_state)
                 fits = losses.shape == (len(y),)
                 separate_losses = (
@@ -209,7 +211,7 @@ class Evaluator:
         """Run an evaluation, split into `count` chunks of batches, in this process. Return the results in order."""
         return job(self, range(count)).results
 
-    def run_on_host(self, job: EvaluationJob, chunks: range) -> ChunkResults:
+    def evaluate_chunks_on_worker(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
         """Run a part of an evaluation in a worker process, and convert exceptions to errors with a clear message.
 
         Raises
@@ -219,12 +221,12 @@ class Evaluator:
         PluginError : user code raised an error.
         """
         try:
-            with gpu.explaining_gpu_errors("while evaluating"):
+            with gpu.translate_gpu_errors("while evaluating"):
                 return job(self, chunks)
         except FedsimError:
             raise
         except Exception as error:
-            if not locate_error(error):
+            if not locate_error_in_user_code(error):
                 raise
             raise wrap_user_error("evaluation", error) from error
 
@@ -241,7 +243,7 @@ class Evaluator:
 
     def evaluate_per_client(
         self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
-    ) -> ChunkResults:
+    ) -> EvaluationChunkResults:
         """Measure the task's first metric separately for each client, on batches that mix several clients' examples.
 
         Each batch comes with the ID of the client that owns each example. The results are pairs of a client and its
@@ -258,19 +260,19 @@ class Evaluator:
                 for first, last in pairwise(boundaries):
                     metric_inputs = self._loss.reshape_for_metrics(output[first:last], y[first:last])
                     measurements.append((int(owners[first]), self.metrics[0].measure(*metric_inputs)))
-            return ChunkResults(measurements, check and is_independent())
+            return EvaluationChunkResults(measurements, check and is_independent())
 
     def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
         if self._fine_tuning is None or self._fine_tuning[0] != work:
-            seed = rng.derive_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
+            seed = rng.derive_rng_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
             model_seed = seed if work.began_in_old_release else self._seed
             trainer = Trainer(self._config, work, self.data, model_seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
 
-    def _evaluate_test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
+    def _evaluate_test_batches(self, chunks: range, params: Parameters) -> EvaluationChunkResults:
         """Evaluate a model on some test batches.
 
         For each batch, return the summed loss, the total weight of its examples, and the metric measurements.
@@ -290,7 +292,7 @@ class Evaluator:
                 del x, output, metric_inputs  # Free large images and logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
-            return ChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], is_independent())
+            return EvaluationChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], is_independent())
 
     def _get_test_batch(self, number: int) -> tuple[Tensor, Tensor]:
         """Return a copy of one test batch. The batch is cached on the GPU for later evaluations if memory allows."""
@@ -310,11 +312,11 @@ class Evaluator:
 
         Yield a function that returns whether the global random generators and the module's buffers are still unchanged.
         """
-        key = rng.derive_key(self._seed, "draws")
+        key = rng.derive_rng_key(self._seed, "draws")
         with torch.no_grad(), generators.restoring_generators(self._device) if self._is_custom else nullcontext():
             if self._is_custom:
-                generators.seed_from_key(key, self._device)
-            flat = as_readonly_tensor(self.array_device.move_array_cached("model", params), self._device)
+                generators.seed_global_generators(key, self._device)
+            flat = as_readonly_tensor(self.array_device.move_array_or_reuse_copy("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
             if self._module_buffers is not None:
                 self._module_buffers.load(buffers)
@@ -322,17 +324,17 @@ class Evaluator:
                 weight.copy_(part.view(weight.shape))
 
             def is_unchanged() -> bool:
-                if self._is_custom and generators.has_drawn_since_seeding(key, self._device):
+                if self._is_custom and generators.has_used_randomness_since_seeding(key, self._device):
                     return False
-                return self._module_buffers is None or not self._module_buffers.find_changed(buffers)
+                return self._module_buffers is None or not self._module_buffers.find_changed_buffers(buffers)
 
             yield is_unchanged
 
 
-def rename_to_metrics(results: Mapping[str, float]) -> dict[str, float]:
+def convert_to_reported_metric_names(results: Mapping[str, float]) -> dict[str, float]:
     """Rename the results of an evaluation to the metric names that a run reports.
 
-    >>> rename_to_metrics({"loss": 0.5, "r2": 0.9}), rename_to_metrics({"loss": 0.5, "distance": 2.0})
+    >>> convert_to_reported_metric_names({"loss": 0.5, "r2": 0.9}), convert_to_reported_metric_names({"loss": 0.5, "distance": 2.0})
     ({'test_loss': 0.5, 'test_r2': 0.9}, {'test_loss': 0.5, 'distance': 2.0})
     """
     return {name if name == "distance" else f"test_{name}": float(value) for name, value in results.items()}

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.models.modules import generators
-from fedsim.models.modules.activation_memory import measure_forward_bytes
+from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 
 DEFAULT_BATCH_SIZE = 512
@@ -33,15 +33,15 @@ def choose_batch_size(example_bytes: int, device: str = "cpu") -> int:
     return max(1, REDUCED_BATCH_BYTES[torch.device(device).type] // example_bytes)
 
 
-def measure_example_bytes(module: nn.Module, x: Tensor) -> int:
+def measure_memory_per_example(module: nn.Module, x: Tensor) -> int:
     """Return the memory that evaluating one example needs for inputs, activations and outputs, measured on batch `x`.
 
     The module must be in eval mode. It is unchanged afterward.
     """
     with generators.restoring_generators(x.device), restoring_module_tensors(module):
-        nbytes = measure_forward_bytes(module, x.clone())
+        nbytes = estimate_activation_bytes_per_example(module, x.clone())
         if not x.is_floating_point():
             # Padding may be trimmed from token ids, so also measure rows of full length. A model may reject them.
             with suppress(Exception):
-                nbytes = max(nbytes, measure_forward_bytes(module, torch.ones_like(x)))
+                nbytes = max(nbytes, estimate_activation_bytes_per_example(module, torch.ones_like(x)))
     return nbytes

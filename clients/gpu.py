@@ -107,7 +107,7 @@ def explain_gpu_error(error: BaseException, activity: str = "") -> FedsimError |
 
 
 @contextmanager
-def explaining_gpu_errors(activity: str = "") -> Iterator[None]:
+def translate_gpu_errors(activity: str = "") -> Iterator[None]:
     """Replace known GPU failures inside a `with` block, such as running out of memory, with errors that give advice."""
     try:
         yield
@@ -119,7 +119,7 @@ def explaining_gpu_errors(activity: str = "") -> Iterator[None]:
 
 
 @contextmanager
-def hiding_gpus_on_cpu(device: object) -> Iterator[None]:
+def hide_gpus_if_device_is_cpu(device: object) -> Iterator[None]:
     """Hide all GPUs from PyTorch inside a `with` block if `device` is the CPU.
 
     User code often moves its model to any GPU that it finds.

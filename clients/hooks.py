@@ -20,7 +20,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, Task
 from fedsim.core.client_hooks import HookInputs, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Ids
-from fedsim.plugins.extension_point import copy_for_plugin
+from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +50,7 @@ class ClientHookRunner:
             f"two hooks store vectors of the same name: {self.memory_names}"
         )
 
-    def make_adjustment_builder(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
+    def make_training_adjustments_fn(self, task: Task) -> Callable[[Ids], TrainingAdjustments] | None:
         """Return a function that gives clients' changes to local training, such as SCAFFOLD's drift correction.
 
         The function calls the strategy's `before_training` hooks and merges their results.
@@ -63,7 +63,7 @@ class ClientHookRunner:
 
         def build_adjustments(clients: Ids) -> TrainingAdjustments:
             lane = self._build_hook_inputs(task, clients)
-            parts = [hook.before_training(copy_for_plugin(hook, lane)) for hook in self.hooks]
+            parts = [hook.before_training(copy_value_if_passed_to_plugin(hook, lane)) for hook in self.hooks]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients identify them.
                 self._started_lanes[int(clients[0])] = _HookStateBeforeTraining(
@@ -110,13 +110,15 @@ class ClientHookRunner:
         trained = task.params, lane.deltas, lane.clients, lane.personal_state
         fisher = self._trainer.compute_fisher(*trained) if self._needs_fisher else None
         vectors: dict[str, Rows] = {}
-        sent = {request.uploaded_vector for request in task.sums.values()}
+        sent = {request.uploaded_vector_name for request in task.sums.values()}
         for hook, shift in zip(self.hooks, shifts, strict=True):
             # A memory that is sent follows the client's true update. The server derives any other memory from the
             # update that it has decoded, so the client must do the same.
             deltas = computed if sent.intersection(hook.stored_vectors) else lane.deltas
             returned = hook.after_training(
-                *copy_for_plugin(hook, (inputs, TrainedClients(deltas, lane.steps, effective_lr, shift, fisher)))
+                *copy_value_if_passed_to_plugin(
+                    hook, (inputs, TrainedClients(deltas, lane.steps, effective_lr, shift, fisher))
+                )
             )
             vectors |= {name: _cast_to_float32(rows) for name, rows in returned.items()}
         missing = set(self.memory_names) - set(vectors)
@@ -138,7 +140,7 @@ class ClientHookRunner:
             return np.arange(len(clients)), self._last_lane.inputs.stored[name]
         return self._memories[name].read(clients)
 
-    def get_server_copy(self, name: str) -> Rows | None:
+    def get_server_copy_of_vector(self, name: str) -> Rows | None:
         """Return the server's copy of a stored vector, such as a control variate, of each client that just trained.
 
         The result has one row per client. Compression encodes the change from this copy. Return None if no hook stores
@@ -147,7 +149,9 @@ class ClientHookRunner:
         hook = next((hook for hook in self.hooks if name in hook.stored_vectors), None)
         if hook is None or self._last_lane is None:
             return None
-        return _cast_to_float32(hook.get_reference_vectors(copy_for_plugin(hook, self._last_lane.inputs))[name])
+        return _cast_to_float32(
+            hook.get_reference_vectors(copy_value_if_passed_to_plugin(hook, self._last_lane.inputs))[name]
+        )
 
     def _build_hook_inputs(self, task: Task, clients: Ids) -> HookInputs:
         stored, seen = {}, np.zeros(len(clients), bool)

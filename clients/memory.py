@@ -58,7 +58,7 @@ class Memory:
         self.path = path
         self._device = device
         self._format = StorageFormat(dtype, size, seed, name)
-        self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.row_bytes)))
+        self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.bytes_per_stored_vector)))
         self._blocks: list[Array] = []
         self._host_blocks = 0
         self._free: list[int] = []
@@ -85,7 +85,7 @@ class Memory:
 
     @property
     def _bytes_per_storage_block(self) -> int:
-        return self._rows_per_block * self._format.row_bytes
+        return self._rows_per_block * self._format.bytes_per_stored_vector
 
     def begin_round(self, round: int) -> None:
         """Start a round, and make the per-client vectors (such as updates) that the previous round wrote permanent.
@@ -107,7 +107,7 @@ class Memory:
 
     def round_to_storage_format(self, clients: Ids, deltas: Rows) -> Rows:
         """Return the clients' vectors with the rounding that storing them as bfloat16 or int8 would cause."""
-        return self._format.round_trip(deltas, clients, self._round)
+        return self._format.encode_and_decode(deltas, clients, self._round)
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Read the stored vectors of some clients, and skip the clients that have none.

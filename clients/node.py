@@ -22,11 +22,11 @@ from fedsim.clients.client_evaluation import (
     compute_trained_models,
     evaluate_client_models,
 )
-from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
+from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
-from fedsim.clients.evaluation import ChunkResults, EvaluationJob, Evaluator
+from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.hooks import ClientHookRunner
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LaneResults
@@ -53,14 +53,14 @@ from fedsim.core.sums import (
     BUFFERS,
     DELTA,
     ROUNDING_ERROR_PREFIX,
-    BatchContribution,
+    ClientBatchVectors,
     LinearSum,
     SumScope,
     Total,
     Vector,
 )
 from fedsim.models.lora import Lora
-from fedsim.models.lora.factors import find_paused_entries
+from fedsim.models.lora.factors import mask_parameters_frozen_in_round
 
 COMPLETED_ROUNDS = "taken"
 """The name of the store that counts the rounds in which each client sent an update, for `client.carry_batches`."""
@@ -121,7 +121,7 @@ class Node:
             self.memories[BUFFERS] = Memory(buffers.writable_size)
         if isinstance(trainer, PersonalTrainer) and trainer.personal_state_size:
             self.memories[PERSONAL_STATE] = trainer.memory
-        if trainer.carries_batches:
+        if trainer.resumes_data_order_across_rounds:
             # The count is a Memory because a message that arrives twice must not count twice.
             self.memories[COMPLETED_ROUNDS] = Memory(1)
         self._uplink = uplink
@@ -132,7 +132,7 @@ class Node:
         self.hook_runner = ClientHookRunner(hooks, trainer, self.memories)
 
     @property
-    def update_memory(self) -> Memory | None:
+    def stored_update_memory(self) -> Memory | None:
         """The store of each client's last update, or None if the strategy does not use stored updates."""
         return self.memories.get(DELTA)
 
@@ -140,14 +140,14 @@ class Node:
         """Train the clients that the server selected in `task`, and return the requested sums of their updates."""
         return self.finish_task(self.begin_task(task))
 
-    def begin_task(self, task: Task) -> StartedTask:
+    def begin_task(self, task: Task) -> PreparedTrainingTask:
         """Prepare the training that the server requests for a round, so that several nodes can train together.
 
         Call `finish_task` to complete it.
         """
         began = perf_counter()
         task = self._begin_round(task)
-        delivery = ValidatingTrainer(
+        delivery = UpdateValidatingTrainer(
             self.trainer,
             self.faults,
             task.params,
@@ -157,13 +157,13 @@ class Node:
             known_failures=task.crashed,
             custom_inputs=None
             if self.states is None
-            else CustomWorkInputs(self.states.begin_round(task.round), task.instructions.shared),
+            else CustomTrainingInputs(self.states.begin_round(task.round), task.instructions.shared),
             build_adjustments=self._make_training_adjustments_fn(task),
             buffers=self._read_client_model_buffers(task.clients, task.params) if BUFFERS in self.memories else None,
         )
-        return StartedTask(self, task, delivery, perf_counter() - began)
+        return PreparedTrainingTask(self, task, delivery, perf_counter() - began)
 
-    def finish_task(self, started: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
+    def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Sum the clients' updates in order of client ID, store their new state, and return the reply for the server.
 
         `lanes` holds the training results if the clients were trained elsewhere. Without it, they are trained now.
@@ -173,7 +173,9 @@ class Node:
         delivered: list[Ids] = []
         self._scalars = []
         plan = None if task.instructions.skips_communication else self._uplink
-        paused = None if self._lora is None else find_paused_entries(self._lora, self.trainer.layout, task.round)
+        paused = (
+            None if self._lora is None else mask_parameters_frozen_in_round(self._lora, self.trainer.layout, task.round)
+        )
         self._paused = None if paused is None else PausedParameters(paused, self.device)
         active = None if paused is None else ~paused
         sent_in = self._get_update_arrival_round(task)
@@ -211,7 +213,7 @@ class Node:
             scalars=tuple(self._scalars),
         )
 
-    def _train_absent_clients(self, started: StartedTask, clients: Ids) -> tuple[Failure, ...]:
+    def _train_absent_clients(self, started: PreparedTrainingTask, clients: Ids) -> tuple[Failure, ...]:
         """Train the clients that are absent in this round, without sending their updates. Return those that failed.
 
         The strategy's client hooks run only if a hook sets `trains_offline`. Other hooks assume that the server has
@@ -240,7 +242,7 @@ class Node:
 
     def train_single_client(self, task: Task, client: int) -> None:
         """Train one selected client alone and discard the result, to find out whether it crashes the worker process."""
-        for _ in self.begin_task(task).delivery.train_unchecked(np.array([client])):
+        for _ in self.begin_task(task).delivery.train_without_update_checks(np.array([client])):
             continue
 
     def project_updates_for_probe(
@@ -261,19 +263,19 @@ class Node:
         sketch = sketch.to_device(self.device)
         fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
         first = 0
-        for lane in delivery.train_unchecked(clients):
+        for lane in delivery.train_without_update_checks(clients):
             fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
             first += len(lane.clients)
-        if self.update_memory is not None:
+        if self.stored_update_memory is not None:
             for first in range(0, len(clients), ROWS_PER_READ):
-                positions, rows = self.update_memory.read(clients[first : first + ROWS_PER_READ])
+                positions, rows = self.stored_update_memory.read(clients[first : first + ROWS_PER_READ])
                 stale[first + positions] = sketch.apply(rows)
         return fresh, stale
 
-    def evaluate(self, job: EvaluationJob, chunks: range) -> ChunkResults:
+    def evaluate(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
         """Run a part of an evaluation, such as some test batches, in this node's worker process."""
         assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"
-        return self._evaluator().run_on_host(job, chunks)
+        return self._evaluator().evaluate_chunks_on_worker(job, chunks)
 
     def build_client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return each client's personalized model after `round`, and a mask of the clients that have personal state.
@@ -285,7 +287,11 @@ class Node:
             if name in self.memories:
                 self.memories[name].commit_or_roll_back(round)
         seen = np.zeros(len(clients), bool)
-        params = self.device.move_array_cached("model", params) if params.ndim == 1 else self.device.move_array(params)
+        params = (
+            self.device.move_array_or_reuse_copy("model", params)
+            if params.ndim == 1
+            else self.device.move_array(params)
+        )
         if BUFFERS in self.memories:
             size = self.trainer.layout.size
             shared = np.broadcast_to(params[..., :size], (len(clients), size))
@@ -293,7 +299,7 @@ class Node:
             seen[self.memories[BUFFERS].read(clients)[0]] = True
         models, has_state = self.trainer.build_client_models(params, clients)
         if self.states is not None:
-            states = self.states.read_after_round(round)
+            states = self.states.read_states_after_round(round)
             models = self.trainer.personalize(models, clients, round, states)
             seen |= [bool(states.get(client)) for client in clients.tolist()]
         return models, seen | has_state
@@ -313,7 +319,7 @@ class Node:
         scores, last_seen = np.zeros((3, len(clients))), self.memories.get(LAST_SEEN)
         scores[1:] = np.nan
         if self.states is not None:
-            states = self.states.read_after_round(round)
+            states = self.states.read_states_after_round(round)
             scores[0] = [bool(states.get(client)) for client in clients.tolist()]
 
         def get_current(group: Ids) -> Rows:
@@ -348,7 +354,7 @@ class Node:
             self.memories[name].commit_or_roll_back(round)
             ids = np.union1d(ids, np.array([client for client, _ in self.memories[name].items()], np.int64))
         if self.states is not None and self.trainer.work.work.personalizes:
-            ids = np.union1d(ids, np.array([*self.states.read_after_round(round)], np.int64))
+            ids = np.union1d(ids, np.array([*self.states.read_states_after_round(round)], np.int64))
         return ids
 
     def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:
@@ -363,7 +369,7 @@ class Node:
         """Call `function(node, *arguments)` in this node's worker process, and return its result."""
         return function(self, *arguments)
 
-    def create_sibling_node(self, index: int) -> Node:
+    def create_node_sharing_trainer(self, index: int) -> Node:
         """Create another node (group of clients) that shares this node's trainer and settings.
 
         This is possible only if the clients store no vectors between rounds.
@@ -433,11 +439,11 @@ class Node:
         if not self.device.is_gpu:
             return task
         shared = {
-            name: self.device.move_array_cached(f"shared {name}", vector)
+            name: self.device.move_array_or_reuse_copy(f"shared {name}", vector)
             for name, vector in task.instructions.shared.items()
         }
         order = replace(task.instructions, shared=shared) if shared else task.instructions
-        return replace(task, params=self.device.move_array_cached("model", task.params), instructions=order)
+        return replace(task, params=self.device.move_array_or_reuse_copy("model", task.params), instructions=order)
 
     def _begin_round_in_state_stores(self, round: int) -> None:
         for memory in self.memories.values():
@@ -467,7 +473,7 @@ class Node:
         """
         needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
         return self._add_rounds_trained_to_adjustments(
-            self.hook_runner.make_adjustment_builder(task) if needs_hooks else None
+            self.hook_runner.make_training_adjustments_fn(task) if needs_hooks else None
         )
 
     def _add_rounds_trained_to_adjustments(
@@ -517,10 +523,12 @@ class Node:
         positions: dict[SumScope, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.all_clients is not None:
             positions["all memories"] = task.all_clients.searchsorted(clients)
-        terms = BatchContribution(positions, vectors, self._read_stored_client_vectors(task, clients), rounded, clients)
+        terms = ClientBatchVectors(
+            positions, vectors, self._read_stored_client_vectors(task, clients), rounded, clients
+        )
         for name, request in task.sums.items():
-            totals[name] = request.add_batch(
-                totals[name], terms if paused is None else paused.select_terms_for_sum(request, terms)
+            totals[name] = request.add_client_batch(
+                totals[name], terms if paused is None else paused.zero_untrained_entries_for_sum(request, terms)
             )
         self._store_client_state(task, lane, vectors)
 
@@ -532,14 +540,14 @@ class Node:
         These entries are taken from each client's stored update, or are zero.
         """
         carried = {
-            name: paused.fill_paused(rows, self.hook_runner.get_server_copy(name))
+            name: paused.fill_untrained_entries(rows, self.hook_runner.get_server_copy_of_vector(name))
             for name, rows in vectors.items()
             if name != BUFFERS
         }
         if DELTA in self.memories:
             factors = task.instructions.per_client.get(LORA_CARRY_FACTORS)
             client_factors = None if factors is None else factors[task.clients.searchsorted(clients)]
-            carried[DELTA] = paused.carry_over_stored(
+            carried[DELTA] = paused.fill_from_stored_updates(
                 vectors[DELTA], *self.memories[DELTA].read(clients), client_factors
             )
         return vectors | carried
@@ -550,13 +558,15 @@ class Node:
         A vector that is sent to the server is returned as the server decodes it after compression.
         """
         computed, compressor = lane.deltas, self._compressor
-        sent = {request.uploaded_vector for request in task.sums.values()}
+        sent = {request.uploaded_vector_name for request in task.sums.values()}
         if compressor is not None and lane.scalars is not None:
-            compressor.count_sent_scalars(lane.scalars, computed)
+            compressor.record_scalar_upload_statistics(lane.scalars, computed)
             self._scalars.extend(lane.scalars)
         elif compressor is not None:
             if lane.buffers is not None and BUFFERS in sent:
-                compressor.count_uncompressed(len(lane.clients), self.trainer.layout.buffers.writable_size)
+                compressor.record_uncompressed_upload_bytes(
+                    len(lane.clients), self.trainer.layout.buffers.writable_size
+                )
             lane = replace(
                 lane, deltas=self.device.move_array(compressor.compress_and_decode(DELTA, lane.clients, computed))
             )
@@ -564,13 +574,15 @@ class Node:
         for name, rows in self.hook_runner.call_after_training_hooks(task, lane, computed).items():
             # Compression comes first, because memories hold what the server has received.
             if compressor is not None and name in sent:
-                rows = compressor.compress_and_decode(name, lane.clients, rows, self.hook_runner.get_server_copy(name))
+                rows = compressor.compress_and_decode(
+                    name, lane.clients, rows, self.hook_runner.get_server_copy_of_vector(name)
+                )
             vectors[name] = self.device.move_array(rows)
         return vectors
 
     def _read_stored_client_vectors(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
         """Return, by name, the clients' stored vectors (such as last updates) that the server's requested sums need."""
-        wanted = {request.cohort_memory_name for request in task.sums.values()}
+        wanted = {request.required_stored_vector_name for request in task.sums.values()}
         return {
             name: self.hook_runner.read_memory(name, clients)
             if name in self.hook_runner.memory_names
@@ -634,12 +646,12 @@ class Node:
 
 
 @dataclass
-class StartedTask:
+class PreparedTrainingTask:
     """A server's request for one round of training that a node has prepared, but whose reply is not yet computed."""
 
     node: Node
     task: Task
-    delivery: ValidatingTrainer
+    delivery: UpdateValidatingTrainer
     seconds: float
 
     @cached_property
@@ -654,16 +666,18 @@ class StartedTask:
         ):
             return []
         return splitter.split_into_lanes(
-            self.task.params, delivery.remaining_clients, self.task.round, delivery.build_adjustments
+            self.task.params, delivery.clients_left_to_train, self.task.round, delivery.build_adjustments
         )
 
 
-def collect_lanes(started_tasks: Iterable[StartedTask]) -> list[Lane]:
+def collect_lanes_of_tasks(started_tasks: Iterable[PreparedTrainingTask]) -> list[Lane]:
     """Return the groups of clients (lanes) that several nodes are about to train, so that they can train together."""
     return [lane for started in started_tasks for lane in started.batchable_lanes]
 
 
-def finish_tasks(started_tasks: Iterable[StartedTask], results: LaneResults, first: int = 0) -> Iterator[Reply]:
+def finish_training_tasks(
+    started_tasks: Iterable[PreparedTrainingTask], results: LaneResults, first: int = 0
+) -> Iterator[Reply]:
     """Yield each node's reply to the server, after the clients of several nodes were trained in one batch.
 
     `results` holds one training result per group of clients (lane). Those of `started_tasks` begin at index `first`.

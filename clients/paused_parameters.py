@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.clients.storage_formats import Ids, Rows
-from fedsim.core.sums import DELTA, BatchContribution, LinearSum, NodeRequest, Vector
+from fedsim.core.sums import DELTA, ClientBatchVectors, LinearSum, NodeRequest, Vector
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class PausedParameters:
     mask: npt.NDArray[np.bool_]
     device: ArrayDevice
 
-    def fill_paused(self, rows: Rows, old: Rows | None = None) -> Rows:
+    def fill_untrained_entries(self, rows: Rows, old: Rows | None = None) -> Rows:
         """Return clients' updates in which the parameters that do not train in this round are replaced, as for RoLoRA.
 
         The replacement values come from `old`, or are zero if `old` is None.
@@ -33,7 +33,7 @@ class PausedParameters:
         mask = self.device.move_array(self.mask)
         return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
 
-    def carry_over_stored(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
+    def fill_from_stored_updates(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
         """Complete clients' new updates by copying the parameters that do not train in this round from their last ones.
 
         `stored` holds the last updates of the clients at `positions`. `factors` rescales them to this round's learning
@@ -41,9 +41,9 @@ class PausedParameters:
         """
         old = np.zeros(deltas.shape, np.float32, like=deltas)
         old[positions] = stored if factors is None else stored * factors[positions, None].astype(np.float32)
-        return self.fill_paused(deltas, old)
+        return self.fill_untrained_entries(deltas, old)
 
-    def select_terms_for_sum(self, request: NodeRequest, terms: BatchContribution) -> BatchContribution:
+    def zero_untrained_entries_for_sum(self, request: NodeRequest, terms: ClientBatchVectors) -> ClientBatchVectors:
         """Zero the entries of clients' updates that do not train in this round (as in RoLoRA), before they are summed.
 
         On input, these entries of `terms` hold the values of the clients' stored updates. They are kept if `request` is
@@ -52,9 +52,11 @@ class PausedParameters:
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms
         memories: Mapping[str, tuple[Ids, Rows]] = {
-            name: (positions, self.fill_paused(rows) if name == DELTA else rows)
+            name: (positions, self.fill_untrained_entries(rows) if name == DELTA else rows)
             for name, (positions, rows) in terms.memories.items()
         }
         return replace(
-            terms, vectors={**terms.vectors, DELTA: self.fill_paused(terms.vectors[DELTA])}, memories=memories
+            terms,
+            vectors={**terms.vectors, DELTA: self.fill_untrained_entries(terms.vectors[DELTA])},
+            memories=memories,
         )

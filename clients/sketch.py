@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.core.contracts import Vector
-from fedsim.core.rng import derive_key, draw_bits
+from fedsim.core.rng import derive_rng_key, draw_random_bits
 
 MAX_UNPROJECTED_SIZE = 8192
 """Vectors up to this length are not projected."""
@@ -31,7 +31,7 @@ class RandomProjection:
         self._exact = exact or size <= MAX_UNPROJECTED_SIZE
         self.width = size if self._exact else NUM_BUCKETS
         if not self._exact:
-            random_bits = draw_bits(derive_key(seed, "sketch"), np.arange(size))
+            random_bits = draw_random_bits(derive_rng_key(seed, "sketch"), np.arange(size))
             # The lowest bits choose the bucket, and the highest bit the sign.
             self._bucket = (random_bits % np.uint64(NUM_BUCKETS)).astype(np.int64)
             self._sign = np.where(random_bits >> np.uint64(63), 1.0, -1.0)
@@ -40,8 +40,8 @@ class RandomProjection:
         """Return a copy of this random projection whose arrays are on `device`, to avoid repeated transfers."""
         moved = copy(self)
         if not self._exact:
-            moved._bucket = device.move_array_cached("sketch buckets", self._bucket)
-            moved._sign = device.move_array_cached("sketch signs", self._sign)
+            moved._bucket = device.move_array_or_reuse_copy("sketch buckets", self._bucket)
+            moved._sign = device.move_array_or_reuse_copy("sketch signs", self._sign)
         return moved
 
     def apply(self, rows: npt.NDArray[np.float32]) -> Vector:

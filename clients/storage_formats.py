@@ -79,7 +79,7 @@ class StorageFormat:
         self._seed, self._purpose = seed, f"memory {name}"
 
     @property
-    def row_bytes(self) -> int:
+    def bytes_per_stored_vector(self) -> int:
         """The number of bytes needed to store one client's vector."""
         return self.width * self.memory_dtype.itemsize
 
@@ -89,7 +89,7 @@ class StorageFormat:
             return rows
         if self.dtype == "bfloat16":
             return to_bfloat16(rows)
-        return to_int8(rows, rng.derive_key(self._seed, self._purpose, round), clients)
+        return to_int8(rows, rng.derive_rng_key(self._seed, self._purpose, round), clients)
 
     def decode(self, stored: EncodedRows) -> Rows:
         """Convert stored vectors, one row per client, back to float32."""
@@ -97,11 +97,11 @@ class StorageFormat:
             return stored
         return from_bfloat16(stored) if self.dtype == "bfloat16" else from_int8(stored)
 
-    def round_trip(self, rows: Rows, clients: Ids, round: int) -> Rows:
+    def encode_and_decode(self, rows: Rows, clients: Ids, round: int) -> Rows:
         """Return clients' float32 vectors as they would be after being stored, for example as int8, and read back."""
         return self.decode(self.encode(rows, clients, round))
 
 
 def count_row_bytes(size: int, dtype: MemoryType) -> int:
     """Return the bytes of one client's stored vector of `size` parameters."""
-    return StorageFormat(dtype, size, 0, "").row_bytes
+    return StorageFormat(dtype, size, 0, "").bytes_per_stored_vector

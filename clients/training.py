@@ -14,26 +14,31 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
-from fedsim.clients.custom.kernel import CustomKernel, CustomTrainingFactory, CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomKernel, CustomTrainingFactory, CustomTrainingInputs
 from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.device_arrays import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
+from fedsim.clients.kernels.convolution import ConvnetTrainingStepper, ConvolutionKernel, OptimizedConvSequentialKernel
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
     copy_to_tensor,
     create_example_source,
-    has_random_examples,
+    may_read_examples_randomly,
 )
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.lane_batching import LaneSplitter
 from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
 from fedsim.clients.kernels.quadratic import QuadraticKernel
-from fedsim.clients.kernels.reference_check import KernelCheck
-from fedsim.clients.kernels.selection import KernelChoice, choose_convolution_kernel, choose_kernel, count_fitting_items
+from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
+from fedsim.clients.kernels.selection import (
+    KernelChoice,
+    choose_convolution_kernel,
+    choose_kernel,
+    count_clients_fitting_in_memory,
+)
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stacked_mlp import MlpStepper
-from fedsim.clients.kernels.vmap import VmapStepper
+from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.numerics import set_reproducible_numerics
 from fedsim.core import CapacityError, ClientData, Layout, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -45,17 +50,17 @@ from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.factors import find_paused_tensors
+from fedsim.models.lora.factors import find_tensors_frozen_in_round
 from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
-from fedsim.models.modules.building import build_layout, build_model, flatten_module
+from fedsim.models.modules.building import build_model, build_parameter_layout, flatten_module_to_vector
 from fedsim.models.modules.fisher import compute_fisher_information
 from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
-from fedsim.models.modules.frozen_weight_hash import compute_frozen_sha256
+from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from fedsim.models.modules.gradient_checkpointing import enable_checkpointing
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
-from fedsim.models.modules.tied_weights import move_module
+from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
@@ -116,14 +121,16 @@ class Trainer:
         self._outputs = self._loss.count_output_units(targets)
         self._tokens = targets.has_integer_inputs
         self.module = module = self.create_module()
-        self.layout: Layout = build_layout(module, config.buffer_mode)
+        self.layout: Layout = build_parameter_layout(module, config.buffer_mode)
         self.segments = ParameterRoles(self.layout)
         """Which tensors of the model are shared, private or frozen. Without personalization, all are shared."""
         self.personal_state_size = 0
         """The number of entries that a personalization method stores for each client."""
         check_update_clipping(work.clip_update, self.layout)
-        self._initial_values = flatten_module(module, config.buffer_mode) if config.uses_module_initialization else None
-        self.frozen_sha256 = compute_frozen_sha256(module, self.layout) if config.is_custom_module else None
+        self._initial_values = (
+            flatten_module_to_vector(module, config.buffer_mode) if config.uses_module_initialization else None
+        )
+        self.frozen_sha256 = compute_frozen_weights_sha256(module, self.layout) if config.is_custom_module else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
         self._lora = find_lora(config)
         self.frozen_factors = {} if self._lora is None else read_frozen_factors(module)
@@ -135,7 +142,7 @@ class Trainer:
             else share_frozen_parameters(module, writable=True)
         )
         if config.is_custom_module or self._loss.is_custom or custom_work is not None:
-            move_module(module, self._device)
+            move_module_to_device(module, self._device)
         if work.gradient_checkpointing:
             enable_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
@@ -162,9 +169,9 @@ class Trainer:
             self.kernel_choice = self._select_kernel()
             self._kernel = self._build_kernel(self.kernel_choice, data, work)
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
-        fitting = count_fitting_items(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
+        fitting = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
-        plain = self._module_buffers is None and not find_paused_tensors(self._lora, self.layout, 1)
+        plain = self._module_buffers is None and not find_tensors_frozen_in_round(self._lora, self.layout, 1)
         self.lane_splitter = LaneSplitter(self._kernel, self.clients_per_call, work.clip_update) if plain else None
         """Splits clients into groups (lanes) that can be batched with the clients of other nodes.
 
@@ -196,9 +203,9 @@ class Trainer:
             choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
             return choice
-        return KernelCheck(
+        return KernelCorrectnessCheck(
             module, loss, self._module_buffers, *sample, self._seed, self._build_kernel
-        ).confirm_or_fall_back(choice)
+        ).verify_kernel_or_choose_slower(choice)
 
     def _get_batch_for_model_check(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""
@@ -220,7 +227,7 @@ class Trainer:
             else (module_check.running_stats_layers, module_check.unused_parameters)
         )
         if choice.chain is not None and not choice.is_sequential:
-            return LaneKernel(ConvolutionStepper(choice.chain), *common)
+            return LaneKernel(ConvnetTrainingStepper(choice.chain), *common)
         if choice.chain is not None:
             return ConvolutionKernel(
                 choice.chain,
@@ -231,7 +238,7 @@ class Trainer:
                 is_custom=module_check is not None,
             )
         if choice.is_sequential:
-            kind = SequentialKernel if choice.tuning is None else partial(TunedSequentialKernel, choice.tuning)
+            kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             return kind(
                 module,
                 self._loss,
@@ -242,8 +249,8 @@ class Trainer:
                 uses_backward=choice.uses_backward,
             )
         if choice.kernel == "stack":
-            return LaneKernel(MlpStepper(self.layout, self._loss), *common)
-        return LaneKernel(VmapStepper(module.to(self._device), self._loss, unused), *common)
+            return LaneKernel(MlpTrainingStepper(self.layout, self._loss), *common)
+        return LaneKernel(VmapTrainingStepper(module.to(self._device), self._loss, unused), *common)
 
     @property
     def kernel(self) -> Kernel:
@@ -278,7 +285,7 @@ class Trainer:
         buffers = self._initial_values[self.layout.size :]
         # A module that initializes itself is built again for each gossip client, so that they start differently.
         if drawn is None and numbers and self._config.initial_weights_source is None:
-            drawn = flatten_module(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
+            drawn = flatten_module_to_vector(self.create_module(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._initial_values.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def build_full_model(self, params: Parameters) -> Parameters:
@@ -312,7 +319,7 @@ class Trainer:
             return self.segments.full_layout.names + buffers.writable_names
         return buffers.writable_names if buffers.local else ()
 
-    def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
+    def split_into_named_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
         """Split one flat vector per client into the model tensors called `names`, each with a leading client axis.
 
         A tensor that the module holds under several names is returned under each of them.
@@ -340,7 +347,7 @@ class Trainer:
         return self._loaded.copy_state_dict(frozen=self._config.saves_frozen_tensors)
 
     @property
-    def example_flops(self) -> float:
+    def flops_per_example(self) -> float:
         """The estimated FLOPs of the forward pass for one example. For a custom module, this is 2 per parameter."""
         if self._config.training_kernel_name == "sequential":
             fields = find_input_fields(self._data)
@@ -372,7 +379,7 @@ class Trainer:
         with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
             for row in np.flatnonzero(self._counts[clients]):
                 x, y = self._read_all_examples(clients[row])
-                generators.seed_from_key(rng.derive_key(self._seed, "draws"), self._device)
+                generators.seed_global_generators(rng.derive_rng_key(self._seed, "draws"), self._device)
                 losses[row] = self._loss.compute_batch_mean(module(x), y)
         return losses
 
@@ -444,15 +451,15 @@ class Trainer:
     def can_mix_rounds_in_lane(self) -> bool:
         """Whether clients that train for different rounds can be batched together, as asynchronous training needs."""
         work, kernel = self.work, self._kernel
-        plain = isinstance(kernel, LaneKernel) and not work.augment and not has_random_examples(kernel.source)
+        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_read_examples_randomly(kernel.source)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
-    def carries_batches(self) -> bool:
+    def resumes_data_order_across_rounds(self) -> bool:
         """Whether each client resumes its shuffled data where it stopped in its last round (`carry_batches`)."""
         return self.work.carry_batches
 
-    def predict_client_costs(self, clients: Ids) -> npt.NDArray[np.int64]:
+    def predict_examples_per_client(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the number of examples that each client will process in a round, to estimate its training time."""
         if isinstance(self._data, QuadraticData):
             return np.full(len(clients), self.work.local_steps or self.work.epochs or 1, np.int64)
@@ -467,7 +474,7 @@ class Trainer:
         *,
         buffers: npt.NDArray[np.float32] | None = None,
         build_adjustments: Callable[[Ids], TrainingAdjustments] | None = None,
-        custom_inputs: CustomWorkInputs | None = None,
+        custom_inputs: CustomTrainingInputs | None = None,
     ) -> Iterator[LaneResult]:
         """Train clients in groups (lanes), and yield the result of each group in order of client ID.
 
@@ -534,13 +541,13 @@ class Trainer:
         round: int,
         optimizer_state: npt.NDArray[np.float32] | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
-        custom_inputs: CustomWorkInputs | None = None,
+        custom_inputs: CustomTrainingInputs | None = None,
     ) -> LaneResult:
         """Train one group of clients for a round, and return their updates before clipping.
 
         `params` is the flat starting model of all clients, or has one row per client.
         """
-        if paused := find_paused_tensors(self._lora, self.layout, round):
+        if paused := find_tensors_frozen_in_round(self._lora, self.layout, round):
             adjustments = replace(adjustments, frozen=adjustments.frozen | paused)
         if isinstance(self._kernel, CustomKernel):
             return self._kernel.train(params, clients, round, optimizer_state, adjustments, custom_inputs)

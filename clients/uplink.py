@@ -35,7 +35,7 @@ from fedsim.clients.storage_formats import Ids, Rows
 from fedsim.core import rng
 from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.sums import DELTA
-from fedsim.strategies.lr_rescaling import Rates, compute_rate_ratio
+from fedsim.strategies.lr_rescaling import Rates, compute_lr_ratio
 
 ERROR_MEMORY_PREFIX = "uplink."
 """The name prefix of the store that holds each client's compression error for error feedback."""
@@ -57,11 +57,11 @@ class UplinkSettings:
     rescales_memories: bool = False
 
     @property
-    def feedback_memory_names(self) -> tuple[str, ...]:
+    def error_feedback_vector_names(self) -> tuple[str, ...]:
         """The names of the additional vectors that each client must store for error feedback.
 
         >>> from fedsim.compression.sign import Sign
-        >>> tuple(UplinkSettings(codec, 0).feedback_memory_names for codec in (Sign(feedback="ef14"), Sign()))
+        >>> tuple(UplinkSettings(codec, 0).error_feedback_vector_names for codec in (Sign(feedback="ef14"), Sign()))
         (('uplink.delta',), ())
         """
         return (ERROR_MEMORY_PREFIX + DELTA,) if self.codec.feedback == "ef14" else ()
@@ -110,7 +110,7 @@ class UplinkCompressor:
                 corrected[positions] += old  # Send the previous error along.
                 decoded = self._compress_client_vectors(name, clients, corrected, contract=True)
                 self.pending_errors[ERROR_MEMORY_PREFIX + name] = corrected - decoded
-        if name == DELTA:  # `ValidatingTrainer` computes the same statistic before compression.
+        if name == DELTA:  # `UpdateValidatingTrainer` computes the same statistic before compression.
             decoded = decoded if self.sent_mask is None else np.where(self.sent_mask, decoded, np.float32(0.0))
             self.squared_norm_sum += float(np.einsum("ij,ij->i", decoded, decoded, dtype=np.float64).sum())
         return decoded
@@ -122,7 +122,7 @@ class UplinkCompressor:
         """
         return rows.shape[1] if self.sent_mask is None else int(self.sent_mask.sum())
 
-    def count_sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
+    def record_scalar_upload_statistics(self, scalars: Sequence[Rows], deltas: Rows) -> None:
         """Record the upload statistics of clients that send a few numbers instead of an update (zeroth-order training).
 
         This adds the bytes of the numbers, and the squared norms of the updates that are rebuilt from them.
@@ -130,7 +130,7 @@ class UplinkCompressor:
         self.sent_bytes += sum(self.settings.codec.count_bytes(len(values)) for values in scalars)
         self.squared_norm_sum += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
-    def count_uncompressed(self, count: int, size: int) -> None:
+    def record_uncompressed_upload_bytes(self, count: int, size: int) -> None:
         """Add the size of `count` uncompressed float32 vectors of length `size` to the clients' uploaded bytes."""
         self.sent_bytes += VALUE_BYTES * count * size
 
@@ -140,7 +140,7 @@ class UplinkCompressor:
         A client without a previous vector sends its vector uncompressed.
         """
         width = self._count_uploaded_vector_entries(rows)
-        self.count_uncompressed(len(clients) - len(positions), width)
+        self.record_uncompressed_upload_bytes(len(clients) - len(positions), width)
         if self.settings.codec.is_lossless(width):
             self.sent_bytes += self.settings.codec.count_bytes(width) * len(positions)
             return rows
@@ -176,7 +176,7 @@ class UplinkCompressor:
             return old
         _, written = self.memories[LAST_SENT_ROUND].read(clients)
         now = self.rates(self.round)
-        factors = [compute_rate_ratio(now, self.rates(int(last_round))) for last_round in written[:, 0]]
+        factors = [compute_lr_ratio(now, self.rates(int(last_round))) for last_round in written[:, 0]]
         if all(factor == 1.0 for factor in factors):
             return old
         return old * np.array(factors, np.float32)[:, None]

@@ -208,16 +208,16 @@ def compare(
     _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
-    from fedsim.study.personal_variants import add_personal_variants
+    from fedsim.study.personal_variants import add_personalization_variants
     from fedsim.study.search.tuning import TuningRequest
-    from fedsim.study.strategies import load_with_strategies
+    from fedsim.study.strategies import load_scenario_with_strategies
 
     variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
-        variants, changes = add_personal_variants(source, variants, personalization, changes)
+        variants, changes = add_personalization_variants(source, variants, personalization, changes)
     return run_all(
-        load_with_strategies(source, variants, changes),
+        load_scenario_with_strategies(source, variants, changes),
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,
@@ -339,13 +339,13 @@ def phase(
         result.table.query("least")
     """
     _reject_call_during_import()
-    from fedsim.study.axes import build_axis, parse_grid
+    from fedsim.study.axes import build_phase_diagram_axis, parse_grid_size
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
     from fedsim.study.seeds import resolve_seeds
 
-    columns, rows = parse_grid(grid)
-    x_axis, y_axis = build_axis("x", x, columns), build_axis("y", y, rows)
+    columns, rows = parse_grid_size(grid)
+    x_axis, y_axis = build_phase_diagram_axis("x", x, columns), build_phase_diagram_axis("y", y, rows)
     scenario = load_phase_scenario(source, family, to_dotted_overrides(overrides))
     return run_all(
         scenario,
@@ -402,10 +402,10 @@ def resume(
     _reject_call_during_import()
     from fedsim.engine.run.bucket import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
-    from fedsim.scenario.loading import providing_objects
+    from fedsim.scenario.loading import use_python_objects_as_plugins
 
     options = to_dotted_overrides(objects)
-    with providing_objects(options):
+    with use_python_objects_as_plugins(options):
         return continue_run(
             resolve_run_folder(os.fspath(folder), out), rounds=rounds, strict=strict, repeated_overrides=options
         )

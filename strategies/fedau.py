@@ -56,7 +56,7 @@ class FedAU(Rule[IntervalEstimatorState]):
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
         """Start with an aggregation weight of 1 for every client."""
-        return participation_intervals.create_estimator(population.num_clients)
+        return participation_intervals.create_interval_estimator(population.num_clients)
 
     def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of the updates, each weighted by its client's mean participation interval divided by N."""
@@ -69,7 +69,7 @@ class FedAU(Rule[IntervalEstimatorState]):
 
         A client's weight is the mean number of rounds between its participations.
         """
-        after = participation_intervals.update_estimator(state, cohort.clients, self.cutoff)
+        after = participation_intervals.update_interval_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:

@@ -23,12 +23,12 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.spelling import accept_aliases
+from fedsim.core.config.spelling import accept_keyword_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, create_inverse_probabilities
 
 
-@accept_aliases
+@accept_keyword_aliases
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(Rule[InverseProbabilities]):
     """FedAvg: average the participants' updates, with a choice of three normalizations (McMahan et al. 2017).
@@ -77,7 +77,11 @@ class FedAvg(Rule[InverseProbabilities]):
         With `normalise: inverse_probability`, each update is also divided by its client's participation probability.
         """
         weights = state.population.weights[cohort.clients]
-        scaled = weights * state.get_factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
+        scaled = (
+            weights * state.get_inverse_probabilities()[cohort.clients]
+            if self.normalise == "inverse_probability"
+            else weights
+        )
         return {"update": LinearSum(scaled)}
 
     def step(

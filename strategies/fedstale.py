@@ -93,7 +93,7 @@ class AutoBetaState:
     beta: float
     exact: bool
 
-    def advance(self, product: float, square: float, largest: float) -> AutoBetaState:
+    def update_beta_estimate(self, product: float, square: float, largest: float) -> AutoBetaState:
         """Update FedStale's estimate of the best weight beta for stale updates with the statistics of one round.
 
         beta is the moving average of `product`, the weighted sum of <new update, stored update>, divided by that of
@@ -206,7 +206,9 @@ class FedStale(Rule[FedStaleState]):
 
         Further sums update the mean of the stored updates and, if beta is estimated, that estimate.
         """
-        weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_factors()))
+        weights, factors = (
+            v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_inverse_probabilities())
+        )
         scaled = weights * factors  # a_i / p_i
         if state.betas is not None:
             stale, ones = state.inverse.population.weights * state.betas, np.ones(len(cohort))  # a_i beta_i
@@ -243,7 +245,9 @@ class FedStale(Rule[FedStaleState]):
         update = sums["update"] + self._get_beta(state) * state.mean
         auto = state.auto
         if auto is not None:
-            auto = auto.advance(float(sums["product"][0]), float(sums["square"][0]), self._clip_beta(np.inf))
+            auto = auto.update_beta_estimate(
+                float(sums["product"][0]), float(sums["square"][0]), self._clip_beta(np.inf)
+            )
         return FedStaleState(state.mean + sums["innovation"], after, auto), update
 
     def get_stored_update_mean(self, state: FedStaleState) -> Vector | None:

@@ -146,7 +146,7 @@ class FedSteer(Rule[FedSteerState]):
         refitted = state.coefficients.copy()
         refitted[clients] = self._fit_basis_coefficients(state.basis, deltas)
         used = refitted if self.refit == "before" else state.coefficients
-        scaled = weights[clients] * state.inverse.get_factors()[clients]  # a_i / p_i
+        scaled = weights[clients] * state.inverse.get_inverse_probabilities()[clients]  # a_i / p_i
         mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
         update = np.einsum("k,kd->d", mixture, state.basis) + np.einsum("i,id->d", scaled, deltas)
 
@@ -175,7 +175,7 @@ class FedSteer(Rule[FedSteerState]):
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
         updates[np.searchsorted(seen, cohort.clients)] = deltas
-        importance = state.inverse.population.weights**2 * state.inverse.get_factors()
+        importance = state.inverse.population.weights**2 * state.inverse.get_inverse_probabilities()
         chosen = select_by_matching_pursuit(updates, updates, importance[seen], size, self.ridge)
         core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
         core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size

@@ -30,13 +30,13 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core.config.spelling import accept_aliases
+from fedsim.core.config.spelling import accept_keyword_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, FedStaleState
 from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, check_uniform_weights
 
 
-@accept_aliases
+@accept_keyword_aliases
 @dataclass(frozen=True, kw_only=True)
 class FedVARP(Rule[FedStaleState]):
     """FedVARP: use stored updates in place of absent clients to reduce variance (Jhunjhunwala et al. 2022).

@@ -39,8 +39,8 @@ from fedsim.core.state import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
 from fedsim.strategies.peers import mixing
-from fedsim.strategies.peers.asynchronous import AsynchronousGossip, ClientClocks, PendingMessages
-from fedsim.strategies.peers.mixing import MixingMethod, MixingRows, VarianceTarget
+from fedsim.strategies.peers.asynchronous import AsynchronousGossip, ClientTrainingSchedule, PendingMessages
+from fedsim.strategies.peers.mixing import MixingMethod, SparseMixingMatrix, VarianceTarget
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
@@ -54,7 +54,7 @@ class GossipState:
     """The state of gossip between rounds: the messages that are not merged yet, and when each client trains next."""
 
     pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
-    clocks: ClientClocks
+    clocks: ClientTrainingSchedule
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class RoundMessages:
         other three.
     """
 
-    rows: MixingRows
+    rows: SparseMixingMatrix
     delayed: PendingMessages
     attempted: int
     dropped: int
@@ -125,7 +125,9 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     def __post_init__(self) -> None:
         for key, value in self.preset_values.items():
-            if not self.was_set(key):  # an explicit value overrides the preset, even if it equals the default
+            if not self.was_key_set_by_user(
+                key
+            ):  # an explicit value overrides the preset, even if it equals the default
                 object.__setattr__(self, key, value)
 
     @property
@@ -153,8 +155,12 @@ class Gossip(TracksExplicitKeys, PeerRule):
     def start(self, world: EnvironmentInfo) -> GossipState:
         """Check the communication graph, and return the initial state without any messages in flight."""
         self.get_graph(world, 1)
-        idle = ClientClocks(np.zeros(0, np.int64), np.zeros(0, np.int64))
-        clocks = idle if self.asynchronous is None else self.asynchronous.create_clocks(world.seed, world.num_clients)
+        idle = ClientTrainingSchedule(np.zeros(0, np.int64), np.zeros(0, np.int64))
+        clocks = (
+            idle
+            if self.asynchronous is None
+            else self.asynchronous.create_training_schedule(world.seed, world.num_clients)
+        )
         return GossipState(PendingMessages.empty(), clocks)
 
     def select_training_clients(
@@ -163,7 +169,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         """Return the next state, and the ids of the available clients that are due to train in this round."""
         if self.asynchronous is None:
             return state, present
-        clocks, due = self.asynchronous.advance_clocks(world.seed, state.clocks, round)
+        clocks, due = self.asynchronous.advance_training_schedule(world.seed, state.clocks, round)
         return replace(state, clocks=clocks), np.intersect1d(due, present)
 
     def exchange_messages(
@@ -175,15 +181,15 @@ class Gossip(TracksExplicitKeys, PeerRule):
         if self.asynchronous is None:
             sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
         # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
-        graph = graph.select_arcs(sending)
+        graph = graph.select_edges(sending)
         attempted = len(graph.senders)
-        graph = graph.select_arcs(~self._find_dropped_edges(graph, world.seed, round))
+        graph = graph.select_edges(~self._find_dropped_edges(graph, world.seed, round))
         fresh = self._create_delivered_messages(graph, world.seed, round)
         pending = state.pending.concatenate(fresh)
         arrived = pending.arrival <= round
         merging = arrived & self._find_messages_ready_to_average(pending, arrived, world.num_clients, present)
         merged = pending.select(np.flatnonzero(merging))
-        rows = mixing.build_mixing_rows(
+        rows = mixing.build_mixing_matrix(
             merged.receivers,
             merged.senders,
             merged.sent,
@@ -215,7 +221,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.
         one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
-        return rng.draw_uniforms(rng.derive_key(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
+        return rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
     def _create_delivered_messages(self, graph: Graph, seed: int, round: int) -> PendingMessages:
         """Create one message per edge of the graph, draw its delay, and return the messages that are not lost."""
@@ -225,7 +231,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         if self.asynchronous is not None:
             arrival = arrival + self.asynchronous.delay.draw(seed, round, senders, receivers)
             lost = (
-                rng.draw_uniforms(rng.derive_key(seed, "gossip.loss", round), senders, receivers)
+                rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.loss", round), senders, receivers)
                 < self.asynchronous.loss
             )
         # Each message carries its sender's out-degree, because the graph can change before the message is merged.

@@ -26,7 +26,7 @@ class InverseProbabilities:
     population: Population
     estimator: IntervalEstimatorState | None = None
 
-    def get_factors(self) -> Vector:
+    def get_inverse_probabilities(self) -> Vector:
         """Return each client's inverse participation probability. An estimate includes only earlier rounds."""
         if self.estimator is not None:
             return self.estimator.weight
@@ -54,7 +54,7 @@ class InverseProbabilities:
         if self.estimator is None:
             return self
         return InverseProbabilities(
-            self.population, participation_intervals.update_estimator(self.estimator, cohort.clients, None)
+            self.population, participation_intervals.update_interval_estimator(self.estimator, cohort.clients, None)
         )
 
     def build_diagnostics(self, cohort: Cohort) -> Diagnostics:
@@ -72,7 +72,9 @@ def create_inverse_probabilities(probabilities: Probabilities, population: Popul
     The strategy's option `probabilities` decides whether the p_i are known, listed in the scenario, or estimated.
     """
     if probabilities == "estimated":
-        return InverseProbabilities(population, participation_intervals.create_estimator(population.num_clients))
+        return InverseProbabilities(
+            population, participation_intervals.create_interval_estimator(population.num_clients)
+        )
     if isinstance(probabilities, tuple):
         listed = np.asarray(probabilities, dtype=np.float64)
         if len(listed) != population.num_clients:

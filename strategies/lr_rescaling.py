@@ -18,18 +18,18 @@ Rates = Callable[[int], float]
 """The learning rate of a round (1-based)."""
 
 
-def compute_rate_ratio(now: float, before: float) -> float:
+def compute_lr_ratio(now: float, before: float) -> float:
     """Return the factor `now / before` that rescales an update stored at an earlier learning rate to the current one.
 
     If `before` is 0, the result is 0, or 1 if `now` is 0 too.
 
-    >>> compute_rate_ratio(0.05, 0.1)
+    >>> compute_lr_ratio(0.05, 0.1)
     0.5
-    >>> compute_rate_ratio(0.1, 0.1)
+    >>> compute_lr_ratio(0.1, 0.1)
     1.0
-    >>> compute_rate_ratio(0.0, 0.0)
+    >>> compute_lr_ratio(0.0, 0.0)
     1.0
-    >>> compute_rate_ratio(0.1, 0.0)
+    >>> compute_lr_ratio(0.1, 0.0)
     0.0
     """
     if now == before:
@@ -47,7 +47,6 @@ def compute_rescaling_factors(rates: Rates, written: Ids, round: int) -> Vector:
     """
     rounds, indices = np.unique(written, return_inverse=True)
     ratios = [
-        compute_rate_ratio(rates(round), rates(stored_round)) if stored_round else 1.0
-        for stored_round in rounds.tolist()
+        compute_lr_ratio(rates(round), rates(stored_round)) if stored_round else 1.0 for stored_round in rounds.tolist()
     ]
     return np.array(ratios, np.float64)[indices]

@@ -37,21 +37,23 @@ class IntervalEstimatorState:
     weight: Vector
 
 
-def create_estimator(num_clients: int) -> IntervalEstimatorState:
+def create_interval_estimator(num_clients: int) -> IntervalEstimatorState:
     """Return the initial estimate of the inverse participation probabilities, which is 1 for every client."""
     return IntervalEstimatorState(
         np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64), np.ones(num_clients)
     )
 
 
-def update_estimator(intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None) -> IntervalEstimatorState:
+def update_interval_estimator(
+    intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None
+) -> IntervalEstimatorState:
     """Update each client's mean participation interval after a round in which `clients` took part.
 
     An interval that reaches the length `cutoff` is closed as if the client had taken part.
 
-    >>> state = create_estimator(1)
+    >>> state = create_interval_estimator(1)
     >>> for took_part in (0, 1, 0, 0):
-    ...     state = update_estimator(state, np.flatnonzero([took_part]), cutoff=3)
+    ...     state = update_interval_estimator(state, np.flatnonzero([took_part]), cutoff=3)
     >>> state.weight.tolist(), state.open.tolist()
     ([2.0], [2])
     """

@@ -11,7 +11,12 @@ import numpy as np
 
 from fedsim.core.contracts import ClientRows, Cohort, Dot, Rule, SumRequest, Sums, Vector
 from fedsim.plugins.errors import PluginError, wrap_user_method
-from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, check_subclass
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_invalid_plugin_error,
+    build_plugin_config,
+    check_plugin_subclass,
+)
 from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.gossip import Gossip
 
@@ -35,15 +40,15 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
     target_class = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
     if any(base.__module__.startswith("flwr.") for base in target_class.__mro__):
-        raise build_mismatch_error(extension_point, plugin_ref, FLOWER_STRATEGY_ADVICE)
-    cls = check_subclass(extension_point, plugin_ref, (Rule, Gossip), "a rule must define start, ask and step")
+        raise build_invalid_plugin_error(extension_point, plugin_ref, FLOWER_STRATEGY_ADVICE)
+    cls = check_plugin_subclass(extension_point, plugin_ref, (Rule, Gossip), "a rule must define start, ask and step")
     methods = RULE_METHODS if issubclass(cls, Rule) else GOSSIP_METHODS
     for name, arguments in methods.items():
         try:
             inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None stands for self
         except TypeError:
             signature = inspect.signature(getattr(cls, name))
-            raise build_mismatch_error(
+            raise build_invalid_plugin_error(
                 extension_point,
                 plugin_ref,
                 f"defines {name}{signature}, but fedsim calls it with ({', '.join(arguments)})",

@@ -90,7 +90,7 @@ class StockFlowerStrategy(Strategy):
             )
 
     @property
-    def inner_or_default(self) -> WrappedFlowerStrategy:
+    def wrapped_strategy_or_fedavg(self) -> WrappedFlowerStrategy:
         """The strategy that a Flower wrapper, such as one for differential privacy, wraps. The default is FedAvg."""
         return self.inner or WrappedFlowerStrategy()
 

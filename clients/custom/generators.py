@@ -50,7 +50,7 @@ def restore_generator_states(states: tuple[Any, Any, Any, Any]) -> None:
 
 
 @contextmanager
-def seeded_generators(*key: int) -> Iterator[None]:
+def temporarily_seed_random_generators(*key: int) -> Iterator[None]:
     """Seed the global random generators inside a `with` block, and restore their previous states afterward."""
     before = get_generator_states()
     seed_generators(*key)

@@ -24,7 +24,7 @@ LOSS_METRIC_NAMES = ("loss", "train_loss", "train-loss")
 
 
 @dataclass(frozen=True)
-class CustomResult:
+class CustomTrainingResult:
     """The result of training one client with custom training code.
 
     Attributes
@@ -47,7 +47,7 @@ class CustomResult:
 
 
 @dataclass(frozen=True)
-class CustomWorkInputs:
+class CustomTrainingInputs:
     """The extra inputs of custom training code: each client's stored state, and named vectors from the server."""
 
     states: Mapping[int, bytes]
@@ -59,7 +59,7 @@ class CustomTraining(Protocol):
 
     def train(
         self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomResult:
+    ) -> CustomTrainingResult:
         """Train one client from the flat model `start`. The result depends only on the arguments and the run's seed.
 
         Raises
@@ -69,7 +69,7 @@ class CustomTraining(Protocol):
 
 
 @runtime_checkable
-class PersonalizingTraining(Protocol):
+class TrainingWithPersonalization(Protocol):
     """Custom training code that can build a personalized model from the global model and a client's stored state."""
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
@@ -99,7 +99,7 @@ class CustomKernel:
 
         If no such code defines a `personalize` method, `models` is returned unchanged.
         """
-        if not isinstance(self._work, PersonalizingTraining):
+        if not isinstance(self._work, TrainingWithPersonalization):
             return models
         models = np.array(models)
         for row, client in enumerate(clients.tolist()):
@@ -114,12 +114,12 @@ class CustomKernel:
         round: int,
         optimizer_state: npt.NDArray[np.float32] | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
-        custom_inputs: CustomWorkInputs | None = None,
+        custom_inputs: CustomTrainingInputs | None = None,
     ) -> LaneResult:
         """Call the user's training code for each client in turn, and return the clients' updates and new states."""
         assert adjustments.shift is None, "custom work computes its own gradients"
         assert not adjustments.proximal_mu, "custom work computes its own gradients"
-        inputs, results = custom_inputs or CustomWorkInputs({}), []
+        inputs, results = custom_inputs or CustomTrainingInputs({}), []
         for row, client in enumerate(clients.tolist()):
             # Each client gets a copy, so that it cannot see another client's changes.
             start = np.array(params if params.ndim == 1 else params[row], np.float32)
@@ -142,7 +142,7 @@ class CustomKernel:
         )
 
 
-def convert_metrics(metrics: object, where: str) -> dict[str, float]:
+def convert_user_metrics_to_floats(metrics: object, where: str) -> dict[str, float]:
     """Convert the metrics that user code returned to a dict of floats.
 
     Raises

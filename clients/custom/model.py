@@ -17,7 +17,7 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.attribute_snapshot import AttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.shared_frozen_weights import have_equal_bytes
+from fedsim.models.modules.shared_frozen_weights import are_tensors_bitwise_equal
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 
@@ -75,7 +75,7 @@ class FlatVectorModule:
                 value.copy_(initial)
             for value, initial in self._frozen_in_shared_memory:
                 # On the CPU, writing to a shared page would make a private copy of it.
-                if not (value.is_cpu and value.is_contiguous() and have_equal_bytes(value, initial)):
+                if not (value.is_cpu and value.is_contiguous() and are_tensors_bitwise_equal(value, initial)):
                     value.copy_(initial)
             for weight, values in zip(self._weights, self.layout.split_into_views(start).values(), strict=True):
                 weight.copy_(copy_to_tensor(np.asarray(values, order="C"), self.device))

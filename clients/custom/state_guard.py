@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
+from fedsim.plugins.object_state import find_changed_variable_names, fingerprint_state, hash_module_variables
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
                 set_value(value)
                 changed.append(name)
     # If the code raised, this line is not reached: its exception is reported instead of the changes.
-    changed += find_changed_names(initial_hashes, _hash_attributes_and_globals(owner))
+    changed += find_changed_variable_names(initial_hashes, _hash_attributes_and_globals(owner))
     if changed:
         raise PluginError(
             f"{where}: your code changed {', '.join(changed)}; other processes would not see this change, "

@@ -162,7 +162,7 @@ class ClientStateStore:
             self._committed |= self._pending
         self._round, self._pending = round, {}
 
-    def read_after_round(self, round: int) -> Mapping[int, bytes]:
+    def read_states_after_round(self, round: int) -> Mapping[int, bytes]:
         """Return the state that custom training code had stored for each client at the end of `round`.
 
         Newly written states become permanent if they belong to `round` or an earlier round. Otherwise, they are

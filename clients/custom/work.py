@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients import gpu
-from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.custom.generators import seeded_generators
-from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
+from fedsim.clients.custom.generators import temporarily_seed_random_generators
+from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
 from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.clients.custom.state_guard import forbid_shared_state_changes
 from fedsim.clients.custom.states import UnserializableStateError, deserialize_state, serialize_state
@@ -32,7 +32,7 @@ from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators
 from fedsim.plugins.reference import locate_definition
-from fedsim.plugins.training_method import find_optional_arguments
+from fedsim.plugins.training_method import find_optional_train_arguments
 
 RANDOM_KEY_TAG = 3
 """A constant in the seed of custom training code, so that its random numbers differ from those of a Flower app."""
@@ -95,7 +95,7 @@ class ClientBatches:
         self.lr = work.get_lr(round)
         self.num_examples = int(source.example_counts[client])
         self._source, self._ids = source, ids
-        self._augment = RoundAugmenter(work.augment, seed, round) if work.augment else None
+        self._augment = TrainingImageAugmenter(work.augment, seed, round) if work.augment else None
         self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids])
 
     @property
@@ -161,11 +161,11 @@ class _UserTrainingAdapter:
         else:
             self._source = create_example_source(data, model.device)
         self._location = locate_definition(user_object.train)
-        self._optional_arguments = find_optional_arguments(user_object.train)
+        self._optional_arguments = find_optional_train_arguments(user_object.train)
 
     def train(
         self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomResult:
+    ) -> CustomTrainingResult:
         """Call the user's `train` for one client, and return its validated update, metrics and new state."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model)
         self._model.load(start)
@@ -218,9 +218,9 @@ class _UserTrainingAdapter:
         """
         try:
             with (
-                gpu.hiding_gpus_on_cpu(self._model.device),
+                gpu.hide_gpus_if_device_is_cpu(self._model.device),
                 restoring_global_generators(),  # This also keeps a lazy dataset's thread from using them.
-                seeded_generators(self._seed, RANDOM_KEY_TAG, round, client),
+                temporarily_seed_random_generators(self._seed, RANDOM_KEY_TAG, round, client),
                 rejecting_unseeded_generators(),
                 forbid_shared_state_changes(self._user_object, self._location),
             ):
@@ -280,7 +280,7 @@ class _UserTrainingAdapter:
 
     def _rebuild_update_from_recording(
         self, client: int, round: int, batches: ClientBatches, params: Parameters
-    ) -> CustomResult:
+    ) -> CustomTrainingResult:
         """Rebuild a client's update without training, from the numbers that an earlier run recorded for it.
 
         This applies to methods such as zeroth-order training, whose clients send a few scalars instead of an update.
@@ -293,12 +293,12 @@ class _UserTrainingAdapter:
                 "place of its update; restore the complete file, or remove --replay-scalars to train again"
             )
         delta = self._rebuild_delta_from_scalars(decoded, client, round, batches, params)
-        return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=decoded)
+        return CustomTrainingResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=decoded)
 
     def _convert_user_training_result(
         self, returned: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
-    ) -> CustomResult:
-        """Validate the return value of the user's `train` method, and convert it to a `CustomResult`.
+    ) -> CustomTrainingResult:
+        """Validate the return value of the user's `train` method, and convert it to a `CustomTrainingResult`.
 
         `params` and `buffers` hold the model from before training.
         """
@@ -317,14 +317,14 @@ class _UserTrainingAdapter:
             if returned.scalars is not None
             else self._model.require_finite(self._convert_to_delta(returned.delta, params), self._location)
         )
-        return CustomResult(
+        return CustomTrainingResult(
             delta,
             self._read_trained_model_buffers(returned.delta, delta, batches, params, buffers)
             if len(buffers)
             else buffers,
             len(batches),
             batches.examples,
-            convert_metrics(returned.metrics, self._location),
+            convert_user_metrics_to_floats(returned.metrics, self._location),
             state,
         )
 

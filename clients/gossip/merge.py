@@ -36,7 +36,7 @@ _GROUP_ENTRIES = 1 << 17
 
 
 @dataclass(frozen=True)
-class TensorSlices:
+class ParameterTensorSlices:
     """The names of some parameter tensors and their positions in the flat model vector.
 
     Gossip averaging tracks or restores the variance of these tensors. Buffers are never included.
@@ -47,21 +47,21 @@ class TensorSlices:
     size: int
 
     @staticmethod
-    def from_layout(layout: Layout, which: str) -> TensorSlices:
+    def from_layout(layout: Layout, which: str) -> ParameterTensorSlices:
         """Return the names and positions of a model's parameter tensors in the flat model vector.
 
         `which` is "all" for every tensor, or "weights" for only those with at least two dimensions.
         """
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
-        return TensorSlices(
+        return ParameterTensorSlices(
             tuple(layout.names[k] for k in chosen),
             tuple(slice(starts[k], starts[k + 1]) for k in chosen),
             layout.total_size,
         )
 
     @property
-    def models_per_block(self) -> int:
+    def models_fitting_in_cpu_cache(self) -> int:
         """The number of gossip clients' models to process at a time, so that float64 copies fit in the CPU cache."""
         return max(1, _GROUP_ENTRIES // max(1, self.size))
 
@@ -74,15 +74,15 @@ class TensorMoments:
     variances: Matrix
 
 
-def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
+def compute_tensor_means_and_variances(models: Models, tensors: ParameterTensorSlices) -> TensorMoments:
     """Compute the mean and variance of the entries of each given parameter tensor, for each row of `models`.
 
     A variance that is only rounding error is set to zero.
     """
     means = np.zeros((len(models), len(tensors.slices)))
     variances = np.zeros_like(means)
-    for first in range(0, len(models), tensors.models_per_block):
-        block = slice(first, first + tensors.models_per_block)
+    for first in range(0, len(models), tensors.models_fitting_in_cpu_cache):
+        block = slice(first, first + tensors.models_fitting_in_cpu_cache)
         for k, part in enumerate(tensors.slices):
             as_float64 = models[block, part].astype(np.float64)
             means[block, k] = np.add.reduce(as_float64, axis=1) / as_float64.shape[1]
@@ -93,7 +93,7 @@ def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
 
 
 @dataclass(frozen=True)
-class MergeInputs:
+class ModelAveragingInputs:
     """The models that one gossip client averages, with their mixing weights.
 
     Attributes
@@ -112,7 +112,7 @@ class MergeInputs:
 
 
 @dataclass(frozen=True)
-class MergeStatistics:
+class AveragingVarianceStatistics:
     """How gossip averaging changed the variance of each parameter tensor. All arrays are (clients, tensors).
 
     Attributes
@@ -128,7 +128,9 @@ class MergeStatistics:
     vanished: npt.NDArray[np.bool_]
 
 
-def merge_models(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, correct: bool) -> MergeStatistics:
+def merge_models(
+    rows: Sequence[ModelAveragingInputs], out: Models, tensors: ParameterTensorSlices, *, correct: bool
+) -> AveragingVarianceStatistics:
     """Compute each gossip client's weighted average of models, and write it into the client's row of `out`.
 
     With `correct`, each tensor is rescaled to restore the variance lost by averaging. Otherwise, the loss is only
@@ -139,9 +141,9 @@ def merge_models(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
     max_models = max((len(row.models) for row in rows), default=0)
     as_float64 = np.empty((max_models, tensors.size))  # A float64 buffer that is reused for each row.
-    averages = np.empty((min(tensors.models_per_block, len(rows)), tensors.size))
-    for first in range(0, len(rows), tensors.models_per_block):
-        group = rows[first : first + tensors.models_per_block]
+    averages = np.empty((min(tensors.models_fitting_in_cpu_cache, len(rows)), tensors.size))
+    for first in range(0, len(rows), tensors.models_fitting_in_cpu_cache):
+        group = rows[first : first + tensors.models_fitting_in_cpu_cache]
         for index, row in enumerate(group):
             _write_weighted_model_average(row, as_float64, averages[index])
         block = slice(first, first + len(group))
@@ -154,10 +156,10 @@ def merge_models(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices
             for array, values in zip(result, statistics, strict=True):
                 array[block, k] = values
         out[block] = averages[: len(group)]
-    return MergeStatistics(*result)
+    return AveragingVarianceStatistics(*result)
 
 
-def _write_weighted_model_average(row: MergeInputs, as_float64: Matrix, average: Vector) -> None:
+def _write_weighted_model_average(row: ModelAveragingInputs, as_float64: Matrix, average: Vector) -> None:
     """Write the weighted average of a gossip client's own and received models into `average`.
 
     The models are added in the order in which they are listed.
@@ -177,7 +179,7 @@ def _restore_tensor_variance(
     """Measure the variance of one parameter tensor's entries after gossip averaging, for several clients.
 
     Averaging shrinks this variance. With `correct`, the tensor is rescaled in place to the variance `target`. Return
-    the fields of `MergeStatistics` for this tensor.
+    the fields of `AveragingVarianceStatistics` for this tensor.
     """
     centered = averages - mean[:, None]
     variance = np.einsum("ij,ij->i", centered, centered) / averages.shape[1]

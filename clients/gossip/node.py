@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
+from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.merge import (
-    MergeInputs,
-    MergeStatistics,
+    AveragingVarianceStatistics,
+    ModelAveragingInputs,
+    ParameterTensorSlices,
     TensorMoments,
-    TensorSlices,
-    compute_moments,
+    compute_tensor_means_and_variances,
     merge_models,
 )
 from fedsim.clients.kernels import LaneResult
@@ -29,7 +29,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state import save_arrays
-from fedsim.strategies.peers.mixing import MixingRows
+from fedsim.strategies.peers.mixing import SparseMixingMatrix
 
 Models = npt.NDArray[np.float32]
 
@@ -56,7 +56,7 @@ class GossipSettings:
 
 
 @dataclass(frozen=True)
-class PublishedModels:
+class ModelsSentToNeighbors:
     """The newly trained models that a group of gossip clients shares with its neighbors, one row per client.
 
     `means` and `variances` hold the statistics of each model's parameter tensors.
@@ -75,7 +75,7 @@ class ModelSum:
     total: Vector
 
 
-PublishedByNode = Mapping[int, PublishedModels]
+PublishedByNode = Mapping[int, ModelsSentToNeighbors]
 _ModelWithMoments = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 
 
@@ -116,7 +116,7 @@ class GossipNode:
         self.index, self.trainer, self.settings, self.evaluator = index, trainer, plan, evaluator
         self.faults, self.timeout_s = faults, timeout_s
         self.clients = np.arange(index, plan.num_clients, plan.num_nodes)
-        self.tensors = TensorSlices.from_layout(trainer.layout, plan.tensors)
+        self.tensors = ParameterTensorSlices.from_layout(trainer.layout, plan.tensors)
         self._measures_variance = plan.restores_variance or plan.reports_variance
         self._reset_client_models()
 
@@ -135,14 +135,14 @@ class GossipNode:
 
     def _compute_tensor_moments(self, models: Models) -> TensorMoments:
         if self._measures_variance:
-            return compute_moments(models, self.tensors)
+            return compute_tensor_means_and_variances(models, self.tensors)
         zeros = np.zeros((len(models), len(self.tensors.slices)))
         return TensorMoments(zeros, zeros.copy())
 
     def _find_local_client_indices(self, clients: Ids) -> Ids:
         return clients // self.settings.num_nodes
 
-    def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
+    def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, ModelsSentToNeighbors]:
         """Train some gossip clients for one round, each from its own model.
 
         Return a report for the main process, the IDs of the clients that succeeded, and their trained models.
@@ -171,7 +171,7 @@ class GossipNode:
             delivered.append(lane.clients)
 
         completed_rounds = self.completed_rounds.copy()  # Update a copy, so that a retried lane draws the same batches.
-        outcome = ValidatingTrainer(
+        outcome = UpdateValidatingTrainer(
             self.trainer,
             self.faults,
             starts,
@@ -179,7 +179,9 @@ class GossipNode:
             round,
             optimizer_state,
             timeout_s=self.timeout_s,
-            build_adjustments=self._build_training_adjustments if self.trainer.carries_batches else None,
+            build_adjustments=self._build_training_adjustments
+            if self.trainer.resumes_data_order_across_rounds
+            else None,
         ).run(store_lane)
         self.completed_rounds = completed_rounds
         succeeded = np.concatenate(delivered)
@@ -196,7 +198,7 @@ class GossipNode:
         if self.settings.reports_variance:
             report["variance_before"] = variances_before.sum(axis=0).tolist()
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
-        return report, succeeded, PublishedModels(succeeded, trained_models, fresh.means, fresh.variances)
+        return report, succeeded, ModelsSentToNeighbors(succeeded, trained_models, fresh.means, fresh.variances)
 
     def _build_training_adjustments(self, clients: Ids) -> TrainingAdjustments:
         """Tell local training how many rounds each client has completed, so that it can resume its shuffled data.
@@ -206,7 +208,7 @@ class GossipNode:
         return TrainingAdjustments(completed_rounds=self.completed_rounds[self._find_local_client_indices(clients)])
 
     def merge(
-        self, round: int, rows: MixingRows, delayed: tuple[Ids, Ids], published: PublishedByNode
+        self, round: int, rows: SparseMixingMatrix, delayed: tuple[Ids, Ids], published: PublishedByNode
     ) -> dict[str, Any]:
         """Replace each receiving client's model with a weighted average of its own and its neighbors' models.
 
@@ -222,7 +224,7 @@ class GossipNode:
         self._refresh_tensor_moments(rows)
         inputs = [self._collect_models_to_average(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(inputs), self.tensors.size), np.float32)
-        tensors = self.tensors if self._measures_variance else TensorSlices((), (), self.tensors.size)
+        tensors = self.tensors if self._measures_variance else ParameterTensorSlices((), (), self.tensors.size)
         merged = merge_models(inputs, out, tensors, correct=self.settings.restores_variance)
         self._delete_unneeded_delayed_models(round, rows)
         for sender, uses in zip(*(part.tolist() for part in delayed), strict=True):
@@ -243,25 +245,27 @@ class GossipNode:
             self._stale[indices] = True
         return self._summarize_merge_variances(merged) if self._measures_variance else {"merged": len(inputs)}
 
-    def _refresh_tensor_moments(self, rows: MixingRows) -> None:
+    def _refresh_tensor_moments(self, rows: SparseMixingMatrix) -> None:
         """Recompute the mean and variance of each tensor for the clients whose models changed by averaging."""
         receivers = self._find_local_client_indices(rows.clients)
         stale = receivers[self._stale[receivers]]
         if self._measures_variance and len(stale):
-            fresh = compute_moments(self.models[stale], self.tensors)
+            fresh = compute_tensor_means_and_variances(self.models[stale], self.tensors)
             self.moments.means[stale], self.moments.variances[stale] = fresh.means, fresh.variances
             self._stale[stale] = False
 
     def _collect_models_to_average(
-        self, round: int, rows: MixingRows, k: int, published: PublishedByNode
-    ) -> MergeInputs:
+        self, round: int, rows: SparseMixingMatrix, k: int, published: PublishedByNode
+    ) -> ModelAveragingInputs:
         entries = slice(rows.starts[k], rows.starts[k + 1])
         received = [
             self._find_sender_model(round, int(rows.clients[k]), sender, sent, published)
             for sender, sent in zip(rows.senders[entries].tolist(), rows.sent[entries].tolist(), strict=True)
         ]
         models, means, variances = zip(*received, strict=True)
-        return MergeInputs(models, np.array(means), np.array(variances), rows.weights[entries], rows.targets[entries])
+        return ModelAveragingInputs(
+            models, np.array(means), np.array(variances), rows.weights[entries], rows.targets[entries]
+        )
 
     def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: PublishedByNode
@@ -283,7 +287,7 @@ class GossipNode:
         row = int(np.searchsorted(publication.clients, sender))
         return publication.models[row], publication.means[row], publication.variances[row]
 
-    def _delete_unneeded_delayed_models(self, round: int, rows: MixingRows) -> None:
+    def _delete_unneeded_delayed_models(self, round: int, rows: SparseMixingMatrix) -> None:
         """Delete the stored copies of delayed neighbor models that no client needs any more."""
         used = (rows.sent != round) & (rows.senders != rows.receivers)
         for key in zip(rows.sent[used].tolist(), rows.senders[used].tolist(), strict=True):
@@ -291,7 +295,7 @@ class GossipNode:
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _summarize_merge_variances(self, merged: MergeStatistics) -> dict[str, Any]:
+    def _summarize_merge_variances(self, merged: AveragingVarianceStatistics) -> dict[str, Any]:
         return {
             "merged": len(merged.variance_after),
             "variance_merged": merged.variance_after.sum(axis=0).tolist(),
@@ -351,7 +355,7 @@ class GossipNode:
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
         if self.optimizer_state is not None:
             arrays["velocity"] = self.optimizer_state  # Existing checkpoints use this key for the optimizer state.
-        if self.trainer.carries_batches:
+        if self.trainer.resumes_data_order_across_rounds:
             arrays["taken"] = self.completed_rounds
         if self.inbox:
             arrays["waiting"] = np.array([(*key, item.uses) for key, item in sorted(self.inbox.items())], np.int64)

@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.stacked_parameters import make_writable
+from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
 from fedsim.task import Loss
 
 Gradients = Sequence[Tensor | None]
 
 
-def compute_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
+def compute_model_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
     """Run a module on the batch `x`. With the precision bfloat16, use autocast and convert the output to float32."""
     if precision == "float32":
         output: Tensor = module(x)
@@ -47,6 +47,6 @@ def accumulate_gradients(
         value, gradients = differentiate(part, targets, share)
         total += value
         used = {k: gradient for k, gradient in enumerate(gradients) if gradient is not None}
-        for k, gradient in zip(used, make_writable([*used.values()]), strict=True):
+        for k, gradient in zip(used, make_gradients_writable([*used.values()]), strict=True):
             sums[k] = sums[k].add_(gradient) if k in sums else gradient
     return total, [sums.get(k) for k in range(len(gradients))]

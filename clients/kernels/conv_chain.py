@@ -24,17 +24,17 @@ from fedsim.clients.kernels.conv_layers import (
     ConvolutionBias,
     Dense,
     Dropout,
+    ForwardBackwardState,
     Layer,
-    PassState,
     Pool2x2,
     PooledConvolution,
+    PoolingOfGroupedWindows,
     Relu,
     Reshape,
     WindowConvolution,
-    WindowPool,
     WinogradConvolution,
-    as_pair,
-    is_unsafe_in_channels_last,
+    as_height_width_pair,
+    may_module_crash_in_channels_last,
 )
 from fedsim.models.modules import generators, input_output_hooks
 from fedsim.models.modules.building import list_trainable_parameters
@@ -124,7 +124,7 @@ class LayerChain:
         """Whether all layers support training several clients in one batched operation."""
         return all(isinstance(layer, BATCHABLE_LAYERS) for layer in self.layers)
 
-    def forward(self, x: Tensor, state: PassState) -> tuple[Tensor, list[BackwardFunction]]:
+    def forward(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, list[BackwardFunction]]:
         """Run all layers on the batch `x`. Return the output and the layers' backward functions, to call in reverse."""
         passes = []
         for depth, layer in enumerate(self.layers):
@@ -143,10 +143,10 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
     uses fixed random weights and inputs, so that all processes come to the same conclusion.
     """
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
-    if owners - {nn.Linear} != {nn.Conv2d} or _has_pytorch_hooks(module) or is_unsafe_in_channels_last(module):
+    if owners - {nn.Linear} != {nn.Conv2d} or _has_pytorch_hooks(module) or may_module_crash_in_channels_last(module):
         return None
     with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
-        generators.seed_from_key(_TRIAL_SEED)
+        generators.seed_global_generators(_TRIAL_SEED)
         for weight in list_trainable_parameters(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
@@ -159,19 +159,21 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
 
 def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
     """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
-    generators.seed_from_key(_TRIAL_SEED)
+    generators.seed_global_generators(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
-    generators.seed_from_key(_TRIAL_SEED)
+    generators.seed_global_generators(_TRIAL_SEED)
     with _AbortTracingOnTensorUse():
         graph = trace(module)
     reader = _FxGraphTranslator(module, graph)
-    if generators.has_drawn_since_seeding(_TRIAL_SEED):  # The graph holds the outcome of a draw as a constant.
+    if generators.has_used_randomness_since_seeding(
+        _TRIAL_SEED
+    ):  # The graph holds the outcome of a draw as a constant.
         raise _UnsupportedModuleError
     reader.run(x.clone())
     chain = _reorder_layers_for_speed(reader.layers, reader.images, list_trainable_parameters(module))
-    generators.seed_from_key(_TRIAL_SEED)
+    generators.seed_global_generators(_TRIAL_SEED)
     output, _ = chain.forward(
-        x, PassState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
+        x, ForwardBackwardState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
     )
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
     if not close or not torch.equal(rng_state, torch.get_rng_state()):
@@ -243,7 +245,13 @@ class _FxGraphTranslator(fx.Interpreter):
                 raise _UnsupportedModuleError
             weight = self._mark_parameter_used(part.weight)
             self.images[weight] = tuple(x.shape[1:])
-            yield Convolution(weight, as_pair(part.stride), (above, left), as_pair(part.dilation), part.groups)
+            yield Convolution(
+                weight,
+                as_height_width_pair(part.stride),
+                (above, left),
+                as_height_width_pair(part.dilation),
+                part.groups,
+            )
             if part.bias is not None:
                 yield ConvolutionBias(self._mark_parameter_used(part.bias))
         elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
@@ -290,7 +298,7 @@ def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> boo
     options = _read_layer_options(node, part, kernel_size=None, stride=None, padding=0, **last)
     sizes = options["kernel_size"], options["stride"] or 2, options["padding"], options.get("dilation", 1)
     usual = not (options["ceil_mode"] or options.get("divisor_override"))
-    return usual and [*map(as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
+    return usual and [*map(as_height_width_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
 
 
 def _is_softmax_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
@@ -323,7 +331,7 @@ def _reorder_layers_for_speed(
     first, start = next((depth, item) for depth, item in enumerate(layers) if isinstance(item, Dense | Convolution))
     layers[first] = replace(start, is_first=True)
     for depth in reversed(range(len(layers))):
-        if isinstance(layer := layers[depth], Convolution) and layer.is_simple:
+        if isinstance(layer := layers[depth], Convolution) and layer.has_no_stride_dilation_or_groups:
             layers[depth:] = _choose_fastest_convolution(
                 layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight]
             )
@@ -350,7 +358,7 @@ def _choose_fastest_convolution(
     """
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
-    ) and winograd.has_even_sides(image):
+    ) and winograd.has_even_height_and_width(image):
         return [WinogradConvolution(layer.weight), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise_layer(other)), None)
     if between is None or not isinstance(pool := rest[between], Pool2x2):
@@ -360,7 +368,7 @@ def _choose_fastest_convolution(
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
     if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first else 200):
         windows = WindowConvolution(layer, image, weight.shape)
-        return [windows, *rest[:between], WindowPool(pool.mean), *rest[between + 1 :]]
+        return [windows, *rest[:between], PoolingOfGroupedWindows(pool.mean), *rest[between + 1 :]]
     if between == 0 and not pool.mean:
         # The sparse weight gradient needs rows that fill SIMD vectors, and many windows per sum.
         return [PooledConvolution(layer, sparse=channels >= 16 and image[1] * image[2] >= 100), *rest[1:]]

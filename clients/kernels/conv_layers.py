@@ -31,7 +31,7 @@ _SIMD_WIDTH = 8
 
 
 @dataclass
-class PassState:
+class ForwardBackwardState:
     """The weights, gradients and options that the hand-written layers share in one forward and backward pass.
 
     Attributes
@@ -53,7 +53,7 @@ class PassState:
 class Layer(Protocol):
     """A network layer with a hand-written backward pass."""
 
-    def __call__(self, x: Tensor, state: PassState, /) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState, /) -> tuple[Tensor, BackwardFunction]:
         """Return the layer's output for the batch `x`, and a function that runs its backward pass."""
 
 
@@ -68,7 +68,7 @@ class Dense:
     bias: int | None
     is_first: bool = False
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Return the linear layer's output and its backward function."""
         weight = state.weights[self.weight]
 
@@ -92,7 +92,7 @@ class ConvolutionBias:
 
     weight: int
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Add a convolution's bias to its output. Return the result and a function that runs the backward pass."""
         bias = state.weights[self.weight].view(*state.lane_shape, 1, -1, 1, 1)
 
@@ -107,7 +107,7 @@ class ConvolutionBias:
 class Relu:
     """The ReLU activation, max(x, 0)."""
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Apply ReLU, and return the output and the backward function."""
         y = x.relu()
         return y, lambda error: aten.threshold_backward.default(error, y, 0)
@@ -120,7 +120,7 @@ class Dropout:
     p: float
     channels: bool = False
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Apply dropout, and return the output and the backward function."""
         # PyTorch fills a mask in the order of its memory, so the mask must not inherit the order of `x`.
         mask = functional.dropout(torch.ones((*x.shape[:2], 1, 1) if self.channels else x.shape), self.p)
@@ -133,7 +133,7 @@ class Reshape:
 
     shape: tuple[int, ...]
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Reshape each example of a batch. Return the result and a function that runs the backward pass."""
         # The copy restores the memory order of `x`, in which the earlier layers are fastest.
         return x.reshape(*state.lane_shape, -1, *self.shape), lambda error: torch.empty_like(x).copy_(
@@ -152,7 +152,7 @@ class AutogradLayer:
     elementwise: bool = False
     increasing: bool = False
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Apply the wrapped PyTorch operation to a batch. Return its output and its backward function."""
         if not state.training:
             return self.apply(x.clone() if self.elementwise else x), lambda error: error
@@ -171,7 +171,7 @@ class Pool2x2:
 
     mean: bool = False
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Pool the images, and return the output and the backward function."""
         x = to_channels_last(x)
         if self.mean:
@@ -196,11 +196,11 @@ class Convolution:
     is_first: bool = False
 
     @property
-    def is_simple(self) -> bool:
+    def has_no_stride_dilation_or_groups(self) -> bool:
         """Whether the convolution has no stride, no dilation and no groups."""
         return (self.stride, self.dilation, self.groups) == ((1, 1), (1, 1), 1)
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve the images, and return the output and the backward function."""
         x, weight = to_channels_last(x), to_channels_last(state.weights[self.weight])
 
@@ -231,7 +231,7 @@ class WinogradConvolution:
 
     weight: int
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve the images, and return the output and the backward function."""
         x, weight = to_channels_last(x), state.weights[self.weight]
 
@@ -253,7 +253,7 @@ class PooledConvolution:
     convolution: Convolution
     sparse: bool
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve and pool the images, and return the output and the backward function."""
         layer = self.convolution
         x, weight = to_channels_last(x), state.weights[layer.weight]
@@ -306,7 +306,7 @@ class WindowConvolution:
     patches (patch, windows * batch). Compared with the usual unfolding (im2col), there are a quarter as many patches to
     copy, and the matrix is less narrow.
 
-    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory. `WindowPool` reduces its
+    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory. `PoolingOfGroupedWindows` reduces its
     first axis. `image` is the input's shape (channels, height, width), and `filters` is the weight's shape.
     """
 
@@ -331,7 +331,7 @@ class WindowConvolution:
         self._sources = torch.full((prod(self._matrix),), prod(filters))
         self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve the images, and group the outputs by the 2x2 window in which the next pooling layer combines them.
 
         Return the grouped outputs and a function that runs the backward pass.
@@ -359,7 +359,7 @@ class WindowConvolution:
 
 
 @dataclass(frozen=True)
-class WindowPool:
+class PoolingOfGroupedWindows:
     """A 2x2 max or average (`mean`) pooling layer for convolution outputs that are already grouped by pooling window.
 
     `WindowConvolution` produces its outputs in this form.
@@ -367,7 +367,7 @@ class WindowPool:
 
     mean: bool = False
 
-    def __call__(self, x: Tensor, state: PassState) -> tuple[Tensor, BackwardFunction]:
+    def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Finish 2x2 pooling: reduce the four convolution outputs in each pooling window to their maximum or mean.
 
         Return the pooled images and a function that runs the backward pass.
@@ -394,7 +394,7 @@ class WindowPool:
         return y.as_strided(x.shape[1:], strides), backward
 
 
-BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, WindowConvolution, WindowPool)
+BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, WindowConvolution, PoolingOfGroupedWindows)
 """The types of layers that can train several clients in one batched operation."""
 
 
@@ -413,7 +413,7 @@ def to_channels_last(x: Tensor) -> Tensor:
     return x.to(memory_format=torch.channels_last)
 
 
-def is_unsafe_in_channels_last(module: nn.Module) -> bool:
+def may_module_crash_in_channels_last(module: nn.Module) -> bool:
     """Return whether a module has a convolution for which oneDNN may access invalid memory in the channels-last format.
 
     - A strided 1x1 convolution whose channels do not fill whole SIMD vectors, of up to 16 values, overruns a buffer.
@@ -425,15 +425,15 @@ def is_unsafe_in_channels_last(module: nn.Module) -> bool:
 
 
 def _may_crash_in_channels_last(weight: Tensor, stride: int | Sequence[int], dilation: int | Sequence[int]) -> bool:
-    strides = as_pair(stride)
+    strides = as_height_width_pair(stride)
     overruns = max(strides) > 1 and set(weight.shape[2:]) == {1} and weight.shape[1] % 16 != 0
-    return overruns or any(min(pair) > 1 for pair in zip(strides, as_pair(dilation), strict=True))
+    return overruns or any(min(pair) > 1 for pair in zip(strides, as_height_width_pair(dilation), strict=True))
 
 
-class UnsafeConvolutionDetector(TorchFunctionMode):
+class ChannelsLastCrashDetector(TorchFunctionMode):
     """Detects convolution calls inside a `with` block that could crash oneDNN in the channels-last memory format.
 
-    Unlike `is_unsafe_in_channels_last`, which inspects layers, this also sees direct calls of `F.conv2d`.
+    Unlike `may_module_crash_in_channels_last`, which inspects layers, this also sees direct calls of `F.conv2d`.
     """
 
     has_unsafe_call = False
@@ -456,7 +456,7 @@ class UnsafeConvolutionDetector(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def as_pair(value: int | Sequence[int]) -> Pair:
+def as_height_width_pair(value: int | Sequence[int]) -> Pair:
     """Convert a layer option such as the stride to a (height, width) pair. A single integer applies to both."""
     return (value, value) if isinstance(value, int) else (value[0], value[-1])
 

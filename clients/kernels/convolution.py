@@ -23,16 +23,16 @@ from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
 from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
 from fedsim.clients.kernels.conv_layers import (
     BackwardFunction,
-    PassState,
-    UnsafeConvolutionDetector,
+    ChannelsLastCrashDetector,
+    ForwardBackwardState,
     aten,
-    is_unsafe_in_channels_last,
+    may_module_crash_in_channels_last,
     to_channels_last,
 )
-from fedsim.clients.kernels.data_loading import StepBatch
+from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedParameters
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules import generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
@@ -48,7 +48,7 @@ _ONE, _NO_BIAS = torch.ones(()), torch.zeros((1, 1))
 _TRIAL_SEED = 1
 
 
-class ConvolutionStepper:
+class ConvnetTrainingStepper:
     """Takes one local step of a small convolutional network for several clients at once, with cross-entropy."""
 
     name = "convolution"
@@ -56,7 +56,7 @@ class ConvolutionStepper:
     def __init__(self, chain: LayerChain) -> None:
         self._chain, self._loss = chain, CrossEntropy()
 
-    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
         """Take one local training step of a convolutional network for several clients. Return their batch losses."""
         state = _create_training_step_state(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
@@ -67,13 +67,13 @@ class ConvolutionStepper:
 
 
 def _create_training_step_state(
-    weights: Sequence[Tensor], stacked: StackedParameters, update: StepSettings, lane: tuple[int, ...] = ()
-) -> PassState:
+    weights: Sequence[Tensor], stacked: StackedParameters, update: OptimizerStepSettings, lane: tuple[int, ...] = ()
+) -> ForwardBackwardState:
     """Create the object that holds a convolutional network's weights and gradients during one local training step.
 
     With plain SGD, it tells linear layers to update their weights in place during the backward pass.
     """
-    return PassState(
+    return ForwardBackwardState(
         weights, sgd_rate=update.rate if update.is_plain_sgd and not stacked.shift else None, lane_shape=lane
     )
 
@@ -83,7 +83,9 @@ def _run_layer_backward_passes(passes: list[BackwardFunction], error: Tensor) ->
         error = passes.pop()(error)
 
 
-def _apply_stored_gradients(state: PassState, stacked: StackedParameters, update: StepSettings) -> None:
+def _apply_stored_gradients(
+    state: ForwardBackwardState, stacked: StackedParameters, update: OptimizerStepSettings
+) -> None:
     """Update the model's weights with the gradients that the hand-written backward pass has stored."""
     if state.sgd_rate is None:
         gradients = [state.gradients[index] for index in range(len(state.weights))]
@@ -109,12 +111,12 @@ class ConvolutionKernel(SequentialKernel):
         self._is_random = self._loss.is_custom or chain.has_dropout
 
     def _take_optimizer_step(
-        self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
+        self, stacked: StackedParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
             return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
-            generators.seed_from_key(key)
+            generators.seed_global_generators(key)
         state = _create_training_step_state(self._weight_storage, stacked, update)
         with torch.inference_mode():
             loss = self._run_forward_and_backward(x, y, state)
@@ -124,12 +126,14 @@ class ConvolutionKernel(SequentialKernel):
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        state = PassState([weight.detach() for weight in self._weights])
+        state = ForwardBackwardState([weight.detach() for weight in self._weights])
         with torch.no_grad():
             loss = self._run_forward_and_backward(x, y, state, _ONE if share is None else share)
         return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
 
-    def _run_forward_and_backward(self, x: Tensor, y: Tensor, state: PassState, share: Tensor = _ONE) -> Tensor:
+    def _run_forward_and_backward(
+        self, x: Tensor, y: Tensor, state: ForwardBackwardState, share: Tensor = _ONE
+    ) -> Tensor:
         """Run a convolutional network's forward and backward pass on a batch, and return the mean loss.
 
         The gradients are multiplied by `share`, the batch's weight in gradient accumulation.
@@ -169,7 +173,7 @@ class ConvolutionSpeedups:
         return winograd.WinogradMode() if self.winograd else nullcontext()
 
 
-class TunedSequentialKernel(SequentialKernel):
+class OptimizedConvSequentialKernel(SequentialKernel):
     """Trains a convolutional network one client at a time, with channels-last images or Winograd's algorithm."""
 
     name = "tuned_sequential"
@@ -185,12 +189,12 @@ class TunedSequentialKernel(SequentialKernel):
             return super()._compute_gradients(self._tuning.convert_memory_format(x), y, share)
 
 
-def find_speedups(module: nn.Module, input_shape: tuple[int, ...]) -> ConvolutionSpeedups:
+def find_convolution_speedups(module: nn.Module, input_shape: tuple[int, ...]) -> ConvolutionSpeedups:
     """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
-    safe = gains and not is_unsafe_in_channels_last(module) and _accepts_channels_last(module, input_shape)
+    safe = gains and not may_module_crash_in_channels_last(module) and _accepts_channels_last(module, input_shape)
     return ConvolutionSpeedups(safe, winograd.has_winograd_layer(module))
 
 
@@ -202,12 +206,12 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
         with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
-            generators.seed_from_key(_TRIAL_SEED)
+            generators.seed_global_generators(_TRIAL_SEED)
             output: Tensor = module(prepare(torch.rand((4, *input_shape))))
             return output
 
     try:
-        with UnsafeConvolutionDetector() as detector:
+        with ChannelsLastCrashDetector() as detector:
             expected = compute_output(torch.clone)
         return not detector.has_unsafe_call and bool(
             (compute_output(to_channels_last) - expected).norm() <= 1e-3 * expected.norm()
@@ -229,12 +233,14 @@ def choose_forward_function(module: nn.Module, kernel: str, input_shape: tuple[i
     ):  # Dropout that stays on in eval mode draws a mask for the whole batch.
 
         def run_chain(x: Tensor) -> Tensor:
-            state = PassState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
+            state = ForwardBackwardState(
+                [weight.detach() for weight in list_trainable_parameters(module)], training=False
+            )
             return torch.cat([chain.forward(part, state)[0] for part in torch.split(x, EVALUATION_PASS_SIZE)])
 
         return run_chain
-    if kernel == TunedSequentialKernel.name:
-        tuning = find_speedups(module, input_shape)
+    if kernel == OptimizedConvSequentialKernel.name:
+        tuning = find_convolution_speedups(module, input_shape)
 
         def run_tuned(x: Tensor) -> Tensor:
             with tuning.winograd_context():

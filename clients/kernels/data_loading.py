@@ -18,7 +18,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches
 from fedsim.clients.device_arrays import get_gpu_tensor, upload_to_gpu
 from fedsim.clients.kernels.prefetch import prefetch_batches
@@ -119,7 +119,7 @@ def create_example_source(data: ClientData, device: torch.device) -> ExampleSour
         return CpuExampleSource(data, device)
     try:
         return _DEVICE_DATASETS.get((id(data), device)) or _DEVICE_DATASETS.setdefault(
-            (id(data), device), DeviceResidentSource(data, device)
+            (id(data), device), OnDeviceExampleSource(data, device)
         )
     except torch.OutOfMemoryError as error:
         raise CapacityError(
@@ -159,7 +159,7 @@ class CpuExampleSource:
         return copy_to_tensor(examples.x, self._device), copy_to_tensor(examples.y, self._device)
 
 
-class DeviceResidentSource:
+class OnDeviceExampleSource:
     """Supplies training examples from a copy of the whole dataset on the GPU. On a CPU, the dataset is not copied.
 
     The results are bitwise identical to those of `CpuExampleSource`.
@@ -203,7 +203,7 @@ _GATHER_BYTES = 1 << 22
 
 
 @dataclass(frozen=True)
-class StepBatch:
+class LocalStepMinibatches:
     """The mini-batches of one local step, for all clients of a batched group that are still training.
 
     Attributes
@@ -220,8 +220,12 @@ class StepBatch:
 
 
 def iterate_lane_steps(
-    source: ExampleSource, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
-) -> Iterator[StepBatch]:
+    source: ExampleSource,
+    clients: Ids,
+    batches: Batches,
+    device: torch.device,
+    augment: TrainingImageAugmenter | None = None,
+) -> Iterator[LocalStepMinibatches]:
     """Yield the mini-batches of each local step for clients that train together.
 
     The clients must be sorted by their number of steps, in descending order.
@@ -240,17 +244,17 @@ def iterate_lane_steps(
             columns = slice(
                 k * padded_size, k * padded_size + width
             )  # x is (A, K * B, ...); these are the columns of step k.
-            yield StepBatch(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
+            yield LocalStepMinibatches(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
 
 
 def iterate_client_batches(
-    source: ExampleSource, client: Ids, batches: Batches, row: int, augment: RoundAugmenter | None = None
+    source: ExampleSource, client: Ids, batches: Batches, row: int, augment: TrainingImageAugmenter | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the mini-batches (x, y) of one client. `row` is the client's row in `batches`, and `client` holds its ID.
 
     Each batch is a new allocation, so that its memory alignment does not depend on the previous clients.
     """
-    sizes = batches.batch_sizes.get_client_sizes(row)
+    sizes = batches.batch_sizes.get_client_batch_sizes(row)
     padded_size = batches.positions.shape[2]
     blocks = [
         _MinibatchBlock(client, slice(row, row + 1), part)
@@ -264,7 +268,7 @@ def iterate_client_batches(
             yield x[0] if is_fresh else x[0, rows].clone(), y[0, rows].clone()
 
 
-def has_random_examples(source: ExampleSource) -> bool:
+def may_read_examples_randomly(source: ExampleSource) -> bool:
     """Return whether reading examples from `source` may be random, as with a dataset that applies random transforms."""
     return isinstance(source, CpuExampleSource) and source.seeded_data is not None
 
@@ -294,7 +298,7 @@ def _split_local_steps_for_loading(source: ExampleSource, steps: int, examples: 
 
 
 def _load_minibatch_blocks(
-    source: ExampleSource, blocks: list[_MinibatchBlock], batches: Batches, augment: RoundAugmenter | None
+    source: ExampleSource, blocks: list[_MinibatchBlock], batches: Batches, augment: TrainingImageAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Load and augment training examples, and yield one pair (x, y) of shape (clients, examples, ...) per block.
 

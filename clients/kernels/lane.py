@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.device_arrays import Array, as_array, as_tensor
 from fedsim.clients.kernels import data_loading
@@ -25,22 +25,24 @@ from fedsim.clients.kernels.data_loading import (
     create_example_source,
 )
 from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
-from fedsim.clients.kernels.step_hook import HookedStep
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_hook import TrainingStepWithHook
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 
 
-class BatchedStepper(Protocol):
+class BatchedTrainingStepper(Protocol):
     """Takes one local training step for several clients whose parameters are stacked along a leading axis."""
 
     @property
     def name(self) -> str:
         """The name of this implementation of local training, as shown in logs and summaries."""
 
-    def step(self, stacked: StackedParameters, batch: data_loading.StepBatch, update: StepSettings) -> Tensor:
+    def step(
+        self, stacked: StackedParameters, batch: data_loading.LocalStepMinibatches, update: OptimizerStepSettings
+    ) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
 
 
@@ -53,7 +55,7 @@ class LaneKernel:
 
     def __init__(
         self,
-        stepper: BatchedStepper,
+        stepper: BatchedTrainingStepper,
         layout: Layout,
         data: ClientData,
         work: LocalTrainingConfig,
@@ -64,7 +66,7 @@ class LaneKernel:
         self.stepper, self.layout = stepper, layout
         self.source, self.work, self.seed, self.device = create_example_source(data, device), work, seed, device
         self._weights = [ReusableMatrix(size, device) for size in layout.sizes]
-        self.step_settings = StepSettings.from_config(work)
+        self.step_settings = OptimizerStepSettings.from_config(work)
         self._optimizer = self.step_settings.optimizer
         self._num_slots = self._optimizer.num_state_vectors
         self._slots = [[ReusableMatrix(size, device) for _ in range(self._num_slots)] for size in layout.sizes]
@@ -79,14 +81,14 @@ class LaneKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients together for one round, and return their updates."""
-        rounds = adjustments.get_draw_rounds(round)
+        rounds = adjustments.get_rounds_for_rng_seed(round)
         batches = draw_batches(
             self.work, self.seed, rounds, clients, self.source.example_counts[clients], adjustments.completed_rounds
         )
         return self.train_on_batches(self.source, batches, params, clients, round, optimizer_state, adjustments)
 
     @cached_property
-    def sampling_settings(self) -> LocalTrainingConfig:
+    def minibatch_sampling_settings(self) -> LocalTrainingConfig:
         """The local training settings that determine the mini-batches.
 
         Runs with the same values of these settings can share their batches.
@@ -102,7 +104,7 @@ class LaneKernel:
         round: int,
         optimizer_state: npt.NDArray[np.float32] | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
-        stepper: BatchedStepper | None = None,
+        stepper: BatchedTrainingStepper | None = None,
         out: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
         """Train a group of clients together on mini-batches that are already drawn, and return their updates.
@@ -110,10 +112,12 @@ class LaneKernel:
         `clients` holds the IDs under which `source` provides their examples. If `out` is given, the updates are written
         into it. It must be on the training device, and it may be `params` itself.
         """
-        steps, order = batches.steps, batches.order_by_steps
+        steps, order = batches.steps, batches.client_order_by_step_count
         update, step = self.step_settings.for_round(round, adjustments), (stepper or self.stepper).step
         if adjustments.on_step is not None:
-            step = HookedStep(step, adjustments.on_step, np.arange(len(clients)) if order is None else order).step
+            step = TrainingStepWithHook(
+                step, adjustments.on_step, np.arange(len(clients)) if order is None else order
+            ).step
         with torch.inference_mode():
             shift = (
                 ()
@@ -150,8 +154,8 @@ class LaneKernel:
 
     def _iterate_local_steps(
         self, source: ExampleSource, clients: Ids, batches: Batches, order: Ids | None, round: int
-    ) -> Iterator[data_loading.StepBatch]:
-        augment = RoundAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
+    ) -> Iterator[data_loading.LocalStepMinibatches]:
+        augment = TrainingImageAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
         if order is None:
             return data_loading.iterate_lane_steps(source, clients, batches, self.device, augment)
         return data_loading.iterate_lane_steps(

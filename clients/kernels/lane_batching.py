@@ -28,11 +28,16 @@ from torch import Tensor
 from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device_arrays import as_array, as_tensor
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.data_loading import StepBatch, as_readonly_tensor, has_random_examples
+from fedsim.clients.kernels.data_loading import LocalStepMinibatches, as_readonly_tensor, may_read_examples_randomly
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.stacked_mlp import MlpStepper, MultiLaneCrossEntropy, detect_simd_width, find_simd_remainder
+from fedsim.clients.kernels.stacked_mlp import (
+    MlpTrainingStepper,
+    MultiLaneCrossEntropy,
+    detect_simd_width,
+    find_examples_outside_simd_vectors,
+)
 from fedsim.clients.kernels.stacked_parameters import StackedParameters
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
@@ -74,11 +79,11 @@ class Lane:
         """Train this group of clients on its own, without joining it with other groups, and return the updates."""
         if adjustments.start is None:
             return self.kernel.train(self.params, self.clients, self.round, adjustments=adjustments)
-        return self.rebase_updates(
+        return self.make_updates_relative_to_global(
             self.kernel.train(adjustments.start, self.clients, self.round, adjustments=adjustments), adjustments
         )
 
-    def rebase_updates(self, result: LaneResult, adjustments: TrainingAdjustments) -> LaneResult:
+    def make_updates_relative_to_global(self, result: LaneResult, adjustments: TrainingAdjustments) -> LaneResult:
         """Convert the clients' updates, in place, from (trained model - own start) to (trained model - global model).
 
         This applies only if the clients started from their own models.
@@ -151,13 +156,13 @@ class LaneBatcher:
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
-        self._shared_kernels: dict[tuple[Layout, StepSettings], LaneKernel] = {}
+        self._shared_kernels: dict[tuple[Layout, OptimizerStepSettings], LaneKernel] = {}
 
     def train(self, lanes: Sequence[Lane]) -> LaneResults:
         """Return the training results of several groups of clients. Each group trains when its result is first read."""
         return LaneResults(self, lanes)
 
-    def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
+    def get_cached_equivalent_kernel(self, kernel: LaneKernel) -> LaneKernel:
         """Return a cached local training implementation (kernel) equivalent to `kernel`, to reuse its allocated memory.
 
         Kernels are equivalent if they have the same model layout and optimizer settings.
@@ -253,7 +258,7 @@ class LaneResults:
             with suppress(Exception):
                 adjustments = [lane.adjustments for lane in lanes]
                 results = kernel.train_together(lanes, adjustments, self._batcher)
-                return dict(enumerate(map(Lane.rebase_updates, lanes, results, adjustments), first))
+                return dict(enumerate(map(Lane.make_updates_relative_to_global, lanes, results, adjustments), first))
         return {first: lead.train_separately(lead.adjustments)}
 
 
@@ -264,12 +269,12 @@ def can_join_lanes(kernel: Kernel) -> bool:
     """
     return (
         isinstance(kernel, LaneKernel)
-        and isinstance(kernel.stepper, MlpStepper)
+        and isinstance(kernel.stepper, MlpTrainingStepper)
         and type(kernel.stepper.loss) is CrossEntropy
         and kernel.step_settings.is_heavy_ball
         # Random draws are seeded by the client's id, and a joined batch knows only row numbers.
         and not kernel.work.augment
-        and not has_random_examples(kernel.source)
+        and not may_read_examples_randomly(kernel.source)
         and (
             detect_simd_width() is not None
             if kernel.device.type == "cpu"
@@ -331,7 +336,9 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[Lane
         for part in _split_lanes_by_client_limit(group):
             count = sum(len(sampled.rows) for sampled in part)
             try:
-                results |= _train_lanes_as_one_batch(batcher.get_shared_kernel(part[0].kernel), part, pool[:count])
+                results |= _train_lanes_as_one_batch(
+                    batcher.get_cached_equivalent_kernel(part[0].kernel), part, pool[:count]
+                )
             except Exception as error:
                 results |= {sampled.number: error for sampled in part}
             pool = pool[count:]
@@ -373,7 +380,9 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdju
     # `can_join_lanes` accepts no other kernel.
     kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in by_lane}
     for (kernel, round), numbers in groupby(by_lane, lambda number: (kernels[number], lanes[number].round)):
-        groups.setdefault((kernel.source.dataset_key, kernel.sampling_settings, kernel.seed, round), []).extend(numbers)
+        groups.setdefault(
+            (kernel.source.dataset_key, kernel.minibatch_sampling_settings, kernel.seed, round), []
+        ).extend(numbers)
     sampled_lanes = []
     for group in groups.values():
         kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
@@ -412,7 +421,7 @@ def _train_lanes_as_one_batch(
                 sampled.lane.params
             )  # Each row holds the starting weights until its update replaces them.
         params = as_tensor(pool)
-    order = joined.batches.order_by_steps
+    order = joined.batches.client_order_by_step_count
     # Only a CPU has the softmax remainders that `_MultiLaneTrainingStepper` reproduces.
     stepper = (
         _MultiLaneTrainingStepper(lead.layout, lanes if order is None else lanes[order])
@@ -506,16 +515,17 @@ class _MultiLaneTrainingStepper:
 
     def __init__(self, layout: Layout, lanes: Integers) -> None:
         self._layout, self._lanes = layout, lanes
-        self._steppers: dict[tuple[int, int], MlpStepper] = {}
+        self._steppers: dict[tuple[int, int], MlpTrainingStepper] = {}
 
-    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
         """Take one local step for several groups of clients as one batch. Return each client's loss before the step."""
         rows, padded_size = batch.x.shape[:2]
         if (rows, padded_size) not in self._steppers:
             width = detect_simd_width()
             assert width is not None, "lanes are joined only if the SIMD width is known"
             loss = MultiLaneCrossEntropy(
-                remainder_indices=find_simd_remainder(self._lanes[:rows], padded_size, width), simd_width=width
+                remainder_indices=find_examples_outside_simd_vectors(self._lanes[:rows], padded_size, width),
+                simd_width=width,
             )
-            self._steppers[rows, padded_size] = MlpStepper(self._layout, loss)
+            self._steppers[rows, padded_size] = MlpTrainingStepper(self._layout, loss)
         return self._steppers[rows, padded_size].step(stacked, batch, update)

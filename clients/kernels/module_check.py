@@ -15,25 +15,25 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.vmap import VmapStepper
+from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.core import ScenarioError
 from fedsim.models import Model
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import ModuleBuffers, find_running_norm_layers
+from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_running_stats
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.input_output_hooks import has_dynamic_padding
 from fedsim.models.modules.mlp_detection import is_plain_mlp
 from fedsim.models.modules.output_check import (
-    check_output,
-    describe_model,
-    hash_attributes,
+    check_model_output,
+    format_model_name,
     hash_frozen_tensors,
+    hash_module_attributes,
     reject_stateful_loss,
 )
 from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
-from fedsim.models.modules.tied_weights import find_shared_memory
+from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.object_state import find_changed_names
+from fedsim.plugins.object_state import find_changed_variable_names
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
@@ -72,20 +72,20 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         keeps state outside its parameters and buffers.
     """
     buffers = ModuleBuffers(module, config.buffer_mode)
-    before, model_name, frozen_hashes = buffers.read(), describe_model(config, module), hash_frozen_tensors(module)
+    before, model_name, frozen_hashes = buffers.read(), format_model_name(config, module), hash_frozen_tensors(module)
     unbatchable = _explain_why_model_cannot_batch(module)
     with generators.restoring_generators(x.device), restoring_module_tensors(module):
-        generators.seed_from_key(_TRIAL_SEED, x.device)
+        generators.seed_global_generators(_TRIAL_SEED, x.device)
         versions = _read_parameter_write_counters(module)
         output = _compute_and_check_model_output(model_name, module, x, y, loss, outputs)
         is_random, changed_buffers = (
-            generators.has_drawn_since_seeding(_TRIAL_SEED, x.device),
-            buffers.find_changed(before),
+            generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
+            buffers.find_changed_buffers(before),
         )
         edited = [
             name for name, version in _read_parameter_write_counters(module).items() if versions.get(name) != version
         ]
-        if generators.was_reseeded(_TRIAL_SEED):
+        if generators.was_torch_generator_reseeded(_TRIAL_SEED):
             raise ScenarioError(
                 f"model: {model_name} seeds torch's global generator in its forward pass; remove that call, because "
                 "fedsim seeds the generator for each round, client and step"
@@ -95,7 +95,7 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
                 f"model: {model_name}: the output does not require grad; remove `detach()` or `no_grad()`"
             )
         buffers.load(before)
-        if written := find_changed_names(hash_frozen_tensors(module), frozen_hashes):
+        if written := find_changed_variable_names(hash_frozen_tensors(module), frozen_hashes):
             raise ScenarioError(
                 f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
                 "the change; store such state in a buffer (register_buffer), and update the buffer without `.data`"
@@ -103,7 +103,7 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
         _reject_changing_model_attributes(model_name, module, x, y, loss)
         buffers.load(before)
         if changed_buffers:
-            norm_layers = tuple(find_running_norm_layers(module))
+            norm_layers = tuple(find_norm_layers_with_running_stats(module))
             norm_layers = () if not norm_layers or _can_train_on_one_example(module, x) else norm_layers
             return ModuleCheckResult(
                 "sequential", f"its buffers change during training ({', '.join(changed_buffers[:3])})", norm_layers
@@ -129,7 +129,7 @@ def summarize_error(error: Exception) -> str:
 
 def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
     """Return why a module cannot be trained for several clients at once, such as tied weights, or None if it can."""
-    if groups := find_shared_memory(module):
+    if groups := find_tensors_sharing_memory(module):
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
@@ -150,11 +150,11 @@ def _reject_changing_model_attributes(model_name: str, module: nn.Module, x: Ten
 
     Other worker processes would not see such state. A cache that is filled only once is allowed.
     """
-    module_state, loss_state = hash_attributes(module), loss.hash_internal_state()
-    generators.seed_from_key(_TRIAL_SEED, x.device)
+    module_state, loss_state = hash_module_attributes(module), loss.hash_internal_state()
+    generators.seed_global_generators(_TRIAL_SEED, x.device)
     with torch.no_grad():
         loss.compute_per_example(module(x), y)
-    if changed := " and ".join(find_changed_names(module_state, hash_attributes(module))):
+    if changed := " and ".join(find_changed_variable_names(module_state, hash_module_attributes(module))):
         raise ScenarioError(
             f"model: {model_name} changes {changed} with every batch, which other workers would not see; "
             "store such state in a buffer (register_buffer)"
@@ -168,7 +168,7 @@ def _compute_and_check_model_output(
     """Return the module's output, after checking that it fits the targets and the loss."""
     try:
         with rejecting_unseeded_generators():
-            output = check_output(module(x), model_name)
+            output = check_model_output(module(x), model_name)
     except ScenarioError:
         raise
     except UnseededError as error:
@@ -222,7 +222,7 @@ def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -
         scale = torch.zeros((2, len(x)), device=x.device)
         scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
         stacked = {n: w.detach().expand(2, *w.shape) for n, w in module.named_parameters() if w.requires_grad}
-        stepper = VmapStepper(module, loss)
+        stepper = VmapTrainingStepper(module, loss)
         targets = torch.stack([y, y])
         batched, _ = stepper.compute_gradients(
             stacked, torch.stack([x, x]), targets, loss.adjust_weights_for_masking(targets, scale)

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from fedsim.clients.deadline import ClientTimeoutError
 from fedsim.core import Examples
 from fedsim.data.lazy import ExampleError, ExampleReader
-from fedsim.plugins.randomness import holds_generator_lock
+from fedsim.plugins.randomness import holds_random_generator_lock
 
 PREFETCH_STEPS = 2
 """The number of local steps whose batches are read in advance."""
@@ -25,7 +25,7 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
     background = ThreadPoolExecutor(1, "fedsim-prefetch")  # The thread starts with the first task.
     try:
         for step in range(count):
-            if reader.uses_global_generators and holds_generator_lock():
+            if reader.uses_global_generators and holds_random_generator_lock():
                 pending.clear()
                 yield _read_batch_in_this_thread(read, step)
                 continue

@@ -13,7 +13,7 @@ import torch
 
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.stacked_parameters import StackedParameters, join_optimizer_state, split_optimizer_state
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, LocalStep, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
@@ -35,7 +35,7 @@ class QuadraticKernel:
 
     def __init__(self, data: QuadraticData, work: LocalTrainingConfig, seed: int) -> None:
         self._data, self._work, self._seed = data, work, seed
-        self._update = StepSettings.from_config(work)
+        self._update = OptimizerStepSettings.from_config(work)
 
     @np.errstate(over="ignore", invalid="ignore")  # The check of the updates reports an overflow and names the client.
     def train(
@@ -65,7 +65,7 @@ class QuadraticKernel:
         )
         losses = np.zeros(len(clients))
         steps = work.local_steps or work.epochs or 1
-        key = rng.derive_round_keys(self._seed, "noise", adjustments.get_draw_rounds(round))
+        key = rng.derive_round_rng_keys(self._seed, "noise", adjustments.get_rounds_for_rng_seed(round))
         for step in range(steps):
             offset = local - centers  # (C, d)
             losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
@@ -109,7 +109,7 @@ def _compute_gradient(centers: Matrix, curvature: Matrix, noise: Matrix | None, 
 
 
 def _apply_optimizer_step(
-    update: StepSettings,
+    update: OptimizerStepSettings,
     local: Matrix,
     start: Matrix,
     slots: Matrix,

@@ -44,7 +44,7 @@ _ROUNDING = 1e-5
 
 
 @dataclass(frozen=True)
-class KernelCheck:
+class KernelCorrectnessCheck:
     """Compares an implementation of local training (a kernel) with a plain `torch.optim` loop on one batch.
 
     The module is unchanged afterward.
@@ -66,13 +66,13 @@ class KernelCheck:
     seed: int
     build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
 
-    def confirm_or_fall_back(self, choice: KernelChoice) -> KernelChoice:
+    def verify_kernel_or_choose_slower(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
-        problem = self.find_disagreement(choice)
+        problem = self.find_mismatch_with_pytorch(choice)
         if problem is None:
             return choice
         for fallback in _list_fallback_kernels(choice, problem):
-            if self.find_disagreement(fallback) is None:
+            if self.find_mismatch_with_pytorch(fallback) is None:
                 return fallback
         log.warning(
             "fedsim's local training does not match a plain torch.optim loop on a test batch (%s), so results may not "
@@ -81,7 +81,7 @@ class KernelCheck:
         )
         return next(_list_fallback_kernels(choice, problem))
 
-    def find_disagreement(self, choice: KernelChoice) -> str | None:
+    def find_mismatch_with_pytorch(self, choice: KernelChoice) -> str | None:
         """Describe how a training kernel's update differs from that of a plain PyTorch loop.
 
         Return None if they agree.
@@ -127,7 +127,7 @@ class KernelCheck:
 
     def _run_backward(self, client: int, step: int, count: int) -> None:
         self.module.zero_grad()
-        generators.seed_from_key(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
+        generators.seed_global_generators(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
         self.loss.compute_batch_mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
     def _compute_reference_update(self, work: LocalTrainingConfig, client: int, count: int) -> Tensor:

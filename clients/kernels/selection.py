@@ -14,12 +14,12 @@ from torch.nn.modules.conv import _ConvNd
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
 from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
-from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_speedups
+from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.module_check import ModuleCheckResult
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.models import Model
-from fedsim.models.modules.activation_memory import measure_forward_bytes
+from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.optimizers import create_optimizer
 from fedsim.task import Loss
@@ -91,7 +91,7 @@ def choose_kernel(
     budget = work.lane_bytes or LANE_BYTES[device_type]
     size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
     if config.training_kernel_name == "quadratic":
-        fitting = count_fitting_items(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
+        fitting = count_clients_fitting_in_memory(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
@@ -111,7 +111,7 @@ def choose_kernel(
         2 * 4 * size + activations if device_type == "cpu" else _estimate_peak_gpu_bytes(work, size, activations)
     )
     if config.is_custom_module and not work.began_in_old_release:
-        forward_bytes = work.batch_size * measure_forward_bytes(
+        forward_bytes = work.batch_size * estimate_activation_bytes_per_example(
             module, _make_dummy_input_batch(module, input_shape, tokens)
         )
         client_bytes = max(
@@ -122,7 +122,7 @@ def choose_kernel(
         )
     return KernelChoice(
         name,
-        count_fitting_items(budget, client_bytes),
+        count_clients_fitting_in_memory(budget, client_bytes),
         f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
 
@@ -148,7 +148,7 @@ def choose_convolution_kernel(
         size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
         client_bytes = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
         lane = (
-            count_fitting_items(work.lane_bytes or LANE_BYTES["cpu"], client_bytes)
+            count_clients_fitting_in_memory(work.lane_bytes or LANE_BYTES["cpu"], client_bytes)
             if work.lane == "auto"
             else work.lane
         )
@@ -157,7 +157,7 @@ def choose_convolution_kernel(
         return choice
     if chain is not None:
         return KernelChoice("convolution", 1, reason, chain=chain)
-    tuning = find_speedups(module, input_shape)
+    tuning = find_convolution_speedups(module, input_shape)
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 
@@ -176,7 +176,7 @@ def has_convolutions(module: nn.Module) -> bool:
     return any(isinstance(part, _ConvNd) for part in module.modules())
 
 
-def count_fitting_items(budget: int, item_bytes: int) -> int:
+def count_clients_fitting_in_memory(budget: int, item_bytes: int) -> int:
     """Return how many clients fit into `budget` bytes of memory if each needs `item_bytes`, between 1 and 4096."""
     return max(1, min(MAX_LANE_SIZE, budget // item_bytes))
 

@@ -11,11 +11,11 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.device_arrays import as_array
 from fedsim.clients.kernels import data_loading
-from fedsim.clients.kernels.accumulation import accumulate_gradients, compute_output
+from fedsim.clients.kernels.accumulation import accumulate_gradients, compute_model_output
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
 from fedsim.clients.kernels.data_loading import (
     ReusableMatrix,
@@ -26,11 +26,11 @@ from fedsim.clients.kernels.data_loading import (
 from fedsim.clients.kernels.stacked_parameters import (
     StackedParameters,
     join_optimizer_state,
-    make_writable,
+    make_gradients_writable,
     split_optimizer_state,
 )
 from fedsim.clients.kernels.step_hook import call_step_hook
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
@@ -43,7 +43,7 @@ from fedsim.task import Loss
 
 def derive_step_seed(seed: int, round: int, client: int, step: int) -> int:
     """Return the seed for the random draws that a custom module makes in one local step."""
-    return rng.derive_key(seed, "draws", round, client, step)
+    return rng.derive_rng_key(seed, "draws", round, client, step)
 
 
 class SequentialKernel:
@@ -88,7 +88,7 @@ class SequentialKernel:
         self._loss, self._layout = loss, layout
         self._source, self._work, self._seed, self._device = create_example_source(data, device), work, seed, device
         self._deltas = ReusableMatrix(layout.size, device)
-        self._update = StepSettings.from_config(work)
+        self._update = OptimizerStepSettings.from_config(work)
         self._optimizer = self._update.optimizer
         self._slots = ReusableMatrix(layout.size * self._optimizer.num_state_vectors, device)
 
@@ -101,7 +101,7 @@ class SequentialKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train the clients one after the other for one round, and return their updates."""
-        rounds = adjustments.get_draw_rounds(round)
+        rounds = adjustments.get_rounds_for_rng_seed(round)
         batches = draw_batches(
             self._work, self._seed, rounds, clients, self._source.example_counts[clients], adjustments.completed_rounds
         )
@@ -203,13 +203,13 @@ class SequentialKernel:
         clients: Ids,
         batches: Batches,
         row: int,
-        update: StepSettings,
+        update: OptimizerStepSettings,
         round: int,
         hook: StepHook | None = None,
     ) -> Tensor:
         """Run all local steps of one client, whose weights are already loaded, and return the sum of the losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
-        augment = RoundAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
+        augment = TrainingImageAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
         examples = data_loading.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
         for number, (x, y) in enumerate(examples, 1):
             key = derive_step_seed(self._seed, round, int(clients[row]), number) if self._is_custom else 0
@@ -223,7 +223,7 @@ class SequentialKernel:
         return total
 
     def _take_optimizer_step(
-        self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
+        self, stacked: StackedParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
         loss, raw_gradients = self._compute_gradients_with_seeded_rng(x, y, key)
@@ -236,7 +236,9 @@ class SequentialKernel:
                 torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
                 for weight, gradient in zip(stacked.weights, raw_gradients, strict=True)
             ]
-            stacked.apply_gradients(update, make_writable(gradients) if self._is_custom else gradients, unused)
+            stacked.apply_gradients(
+                update, make_gradients_writable(gradients) if self._is_custom else gradients, unused
+            )
         return stacked, loss
 
     def _call_step_hook(
@@ -244,7 +246,7 @@ class SequentialKernel:
         hook: StepHook,
         row: int,
         stacked: StackedParameters,
-        update: StepSettings,
+        update: OptimizerStepSettings,
         x: Tensor,
         y: Tensor,
         key: int,
@@ -284,7 +286,7 @@ class SequentialKernel:
         `key` seeds the random draws of a custom model, such as dropout masks.
         """
         if self._is_custom:
-            generators.seed_from_key(key, self._device)
+            generators.seed_global_generators(key, self._device)
         size = self._work.batch_size
         if (
             not self._is_custom
@@ -304,7 +306,7 @@ class SequentialKernel:
         The gradient is None for a parameter that a custom model does not use.
         """
         with evaluation_mode(self._running_stats_layers if len(x) == 1 else ()):
-            loss = self._loss.compute_batch_mean(compute_output(self._module, x, self._work.precision), y)
+            loss = self._loss.compute_batch_mean(compute_model_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share
             if self._uses_backward:
                 self._module.zero_grad()

@@ -11,9 +11,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.optimizers import Optimizer
-from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler, flatten_to_rows, scale_steps
+from fedsim.optimizers.adaptive_lr import (
+    AdaptiveLrScheduler,
+    flatten_to_one_row_per_client,
+    scale_optimizer_step_per_client,
+)
 
 
 @dataclass(frozen=True)
@@ -53,7 +57,9 @@ class StackedParameters:
             self.skipped_steps,
         )
 
-    def apply_gradients(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
+    def apply_gradients(
+        self, update: OptimizerStepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()
+    ) -> None:
         """Take one optimizer step for all clients, in place. The gradients are overwritten.
 
         `unused` holds the indices of the parameters that the loss does not depend on. Their gradients are zero. As in
@@ -73,10 +79,13 @@ class StackedParameters:
             gradients = [torch.zeros_like(g) if k in update.frozen else g for k, g in enumerate(gradients)]
         if self.adaptive_rates is not None:
             # Read the gradients before `apply_gradients` overwrites them, then rescale the common step for each client.
-            factor, before = self.adaptive_rates.compute_factors(gradients), [weight.clone() for weight in self.weights]
+            factor, before = (
+                self.adaptive_rates.compute_lr_multipliers(gradients),
+                [weight.clone() for weight in self.weights],
+            )
             replace(self, adaptive_rates=None).apply_gradients(update, gradients, unused)
-            scale_steps(before, self.weights, factor)
-            self.adaptive_rates.update_factors(before, self.weights)
+            scale_optimizer_step_per_client(before, self.weights, factor)
+            self.adaptive_rates.update_lr_multipliers(before, self.weights)
             return
         work = update.work
         if self.shift:
@@ -107,7 +116,7 @@ class StackedParameters:
             )
             optimizer.step(weight, gradient, self.slots[k], update.rate, count)
 
-    def _add_proximal_term(self, update: StepSettings, gradients: Sequence[Tensor]) -> None:
+    def _add_proximal_term(self, update: OptimizerStepSettings, gradients: Sequence[Tensor]) -> None:
         for k, (weight, start, gradient) in enumerate(zip(self.weights, self.starts, gradients, strict=True)):
             if k not in update.private:
                 gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
@@ -122,7 +131,7 @@ class StackedParameters:
         )
 
 
-def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
+def make_gradients_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
     """Return gradients that can be changed in place, and copy those that cannot.
 
     Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
@@ -148,7 +157,7 @@ def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
     [0.6, 0.3, 0.8, 0.4]
     """
-    norms = [torch.linalg.vector_norm(flatten_to_rows(gradient), dim=1) for gradient in gradients]
+    norms = [torch.linalg.vector_norm(flatten_to_one_row_per_client(gradient), dim=1) for gradient in gradients]
     factor = (max_norm / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.device_arrays import as_array
-from fedsim.clients.kernels.data_loading import StepBatch, copy_to_tensor
+from fedsim.clients.kernels.data_loading import LocalStepMinibatches, copy_to_tensor
 from fedsim.clients.kernels.stacked_parameters import StackedParameters
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 
@@ -24,7 +24,11 @@ GradientFunction = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]
 
 
 def call_step_hook(
-    hook: StepHook, rows: Ids, stacked: StackedParameters, update: StepSettings, differentiate: GradientFunction
+    hook: StepHook,
+    rows: Ids,
+    stacked: StackedParameters,
+    update: OptimizerStepSettings,
+    differentiate: GradientFunction,
 ) -> Tensor | None:
     """Call an `on_step` hook before a local step of several clients, and apply the gradients that it returns.
 
@@ -65,24 +69,24 @@ class _GradientRecorder(StackedParameters):
     gradients: list[Tensor] = field(default_factory=list)
 
     def apply_gradients(
-        self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object
+        self, update: OptimizerStepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object
     ) -> None:
         """Record the clients' gradients instead of taking an optimizer step, for use by an `on_step` hook."""
         self.gradients.extend(gradients)
 
 
 @dataclass(frozen=True)
-class HookedStep:
+class TrainingStepWithHook:
     """Wraps the step function of batched training so that an `on_step` hook runs before each local step.
 
     Batched training sorts the clients. `order` holds the original position of each sorted client.
     """
 
-    kernel_step: Callable[[StackedParameters, StepBatch, StepSettings], Tensor]
+    kernel_step: Callable[[StackedParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]
     hook: StepHook
     order: Ids
 
-    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
         """Take one local step for several clients, after calling the `on_step` hook, which may replace the gradients.
 
         Return each client's batch loss before the step.

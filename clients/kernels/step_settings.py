@@ -23,7 +23,7 @@ from fedsim.optimizers.sgd import Sgd
 
 
 @dataclass(frozen=True)
-class StepSettings:
+class OptimizerStepSettings:
     """The optimizer settings of one local training step, such as its learning rate.
 
     Attributes
@@ -55,7 +55,7 @@ class StepSettings:
     decay: float = 0.0
 
     @classmethod
-    def from_config(cls, work: LocalTrainingConfig) -> StepSettings:
+    def from_config(cls, work: LocalTrainingConfig) -> OptimizerStepSettings:
         """Return the optimizer settings for the first local step of round 1, given the scenario's `client` section."""
         optimizer = create_optimizer(work)
         sgd = isinstance(optimizer, Sgd) and not optimizer.nesterov
@@ -64,7 +64,7 @@ class StepSettings:
         alike = not (optimizer.uses_step_count or work.has_per_step_lr)
         return cls(work, optimizer, 1, 1, work.get_lr(1), heavy_ball, plain, alike, work.has_constant_lr)
 
-    def for_round(self, round: int, adjustments: TrainingAdjustments = NO_ADJUSTMENTS) -> StepSettings:
+    def for_round(self, round: int, adjustments: TrainingAdjustments = NO_ADJUSTMENTS) -> OptimizerStepSettings:
         """Return the optimizer settings for the first local step of a round.
 
         They include the strategy's changes, such as a proximal term or a factor on the learning rate.
@@ -97,7 +97,7 @@ class StepSettings:
             work=replace(self.work, proximal_mu=self.work.proximal_mu + adjustments.proximal_mu),
         )
 
-    def for_step(self, number: int) -> StepSettings:
+    def for_step(self, number: int) -> OptimizerStepSettings:
         """Return the optimizer settings for local step `number` of the same round, with its learning rate."""
         if self.is_same_each_step:
             return self

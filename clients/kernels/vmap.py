@@ -9,14 +9,14 @@ from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.data_loading import StepBatch
-from fedsim.clients.kernels.stacked_parameters import StackedParameters, make_writable
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.data_loading import LocalStepMinibatches
+from fedsim.clients.kernels.stacked_parameters import StackedParameters, make_gradients_writable
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.models.modules.tied_weights import call_with_parameters
 from fedsim.task import Loss
 
 
-class VmapStepper:
+class VmapTrainingStepper:
     """Takes one local training step for several clients at once with `torch.func.vmap`. Buffers must be constant.
 
     `unused` holds the indices of the trainable parameters that get no gradient. `torch.func` returns zeros for them.
@@ -33,7 +33,7 @@ class VmapStepper:
 
         self.compute_gradients = vmap(grad_and_value(weighted))
 
-    def step(self, stacked: StackedParameters, batch: StepBatch, update: StepSettings) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
         """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # The example weights have one row when all batches have the same size, but vmap needs one row for each client.
@@ -50,7 +50,9 @@ class VmapStepper:
             losses = losses + part_losses
         ordered = [gradients[name] for name in self._names]
         stacked.apply_gradients(
-            update, ordered if update.is_plain_sgd and not stacked.shift else make_writable(ordered), self._unused
+            update,
+            ordered if update.is_plain_sgd and not stacked.shift else make_gradients_writable(ordered),
+            self._unused,
         )
         mean: Tensor = losses
         return mean

@@ -47,7 +47,7 @@ def has_winograd_layer(module: nn.Module) -> bool:
     )
 
 
-def has_even_sides(shape: Sequence[int]) -> bool:
+def has_even_height_and_width(shape: Sequence[int]) -> bool:
     """Return whether images of the shape (..., height, width) have an even height and an even width."""
     return shape[-2] % 2 == shape[-1] % 2 == 0
 
@@ -142,7 +142,7 @@ class WinogradMode(TorchFunctionMode):
             # A frozen layer needs no weight gradient, which `compute_gradients` always computes.
             trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())
             usual = x.ndim == 4 and len(x) and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
-            if trains and usual and has_even_sides(x.shape):
+            if trains and usual and has_even_height_and_width(x.shape):
                 y = _WinogradFunction.apply(x, weight)  # type: ignore[no-untyped-call]
                 return y if bias is None else y.add_(bias.view(-1, 1, 1))
         return func(*args, **(kwargs or {}))

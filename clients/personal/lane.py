@@ -82,7 +82,7 @@ class TrainingLane:
                 epochs=epochs,
                 steps=steps,
                 batches=batches,
-                frozen=self._segments.find_indices("frozen", *fixed[only]),
+                frozen=self._segments.find_tensor_indices_by_role("frozen", *fixed[only]),
                 on_step=on_step and self._wrap_step_hook(on_step),
             )
         )
@@ -125,7 +125,7 @@ class TrainingLane:
                 epochs=epochs,
                 steps=steps,
                 batches=batches,
-                frozen=self._segments.find_indices("frozen"),
+                frozen=self._segments.find_tensor_indices_by_role("frozen"),
                 shift=shift,
                 decay=proximal_mu,
             )
@@ -145,16 +145,18 @@ class TrainingLane:
         result, segments = self._result, self._segments
         if result is None:
             raise ValueError("the `train` method of a personalization method must call lane.train() at least once")
-        private = self._private[:, : segments.private.size] + segments.extract(result.deltas, "private")
+        private = self._private[:, : segments.private.size] + segments.extract_params_by_role(result.deltas, "private")
         shared_buffers, personal_buffers = None, self._personal_buffers
         if result.buffers is not None:
-            private = _append_buffers_to_parameters(private, segments.extract_buffers(result.buffers, "private"))
+            private = _append_buffers_to_parameters(
+                private, segments.extract_buffers_by_role(result.buffers, "private")
+            )
             shared_buffers = (
-                segments.extract_buffers(result.buffers, "shared") if segments.shared.buffers.size else None
+                segments.extract_buffers_by_role(result.buffers, "shared") if segments.shared.buffers.size else None
             )
             if not self._trained_copy:
                 personal_buffers = result.buffers[:, : personal_buffers.shape[1]]
-        deltas = segments.extract(result.deltas, "shared")
+        deltas = segments.extract_params_by_role(result.deltas, "shared")
         shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, optimizer_state=None)
         return shared, {**self.state, PRIVATE_TENSORS: private, PERSONAL_BUFFERS: personal_buffers}
 

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, train_joined_lanes
 from fedsim.clients.storage_formats import Rows
@@ -16,7 +16,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, rng
 from fedsim.core.client_hooks import StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids
-from fedsim.core.personal import with_training_length
+from fedsim.core.personal import override_epochs_or_steps
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:
@@ -25,7 +25,7 @@ def derive_batch_seed(seed: int, batches: str | None) -> int:
     Each name in `batches` gives a different seed. If `batches` is None, the result is the run's own seed.
     """
     return (
-        seed if batches is None else rng.derive_key(seed, f"personal.{batches}") >> 65
+        seed if batches is None else rng.derive_rng_key(seed, f"personal.{batches}") >> 65
     )  # A scenario's seed has 63 bits.
 
 
@@ -54,7 +54,7 @@ class TrainingPhase:
     shift: Rows | None = None
     decay: float = 0.0
 
-    def merge_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
+    def merge_with_strategy_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
         """Combine the settings of a personalization phase with the strategy's changes to local training.
 
         `rows` selects the clients.
@@ -73,7 +73,7 @@ class TrainingPhase:
         return replace(adjustments, frozen=adjustments.frozen | self.frozen) if self.frozen else adjustments
 
 
-class PhaseTrainers:
+class PersonalizationPhaseTrainers:
     """Creates and caches a trainer for each phase of a personalization method. Phases differ in length and batches."""
 
     def __init__(self, full_model_trainer: Trainer, work: LocalTrainingConfig, seed: int) -> None:
@@ -85,14 +85,14 @@ class PhaseTrainers:
         clients: Ids,
         round: int,
         adjustments: TrainingAdjustments,
-        custom_inputs: CustomWorkInputs | None,
+        custom_inputs: CustomTrainingInputs | None,
         phase: TrainingPhase,
     ) -> LaneResult:
         """Train a group of clients for one phase of a personalization method, such as training only the head.
 
         The next call overwrites the result.
         """
-        adjustments = phase.merge_adjustments(adjustments, slice(0, len(clients)))
+        adjustments = phase.merge_with_strategy_adjustments(adjustments, slice(0, len(clients)))
         return self._get_trainer_for_phase(phase).train(phase.start, clients, round, None, adjustments, custom_inputs)
 
     def train_together(
@@ -107,9 +107,9 @@ class PhaseTrainers:
         The results are the same as if each group trained separately.
         """
         kernel, parts = self._get_trainer_for_phase(phase).kernel, []
-        for lane, adjustments, rows in zip(lanes, lane_adjustments, list_lane_slices(lanes), strict=True):
+        for lane, adjustments, rows in zip(lanes, lane_adjustments, list_row_slices_per_lane(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
-            combined = phase.merge_adjustments(adjustments, rows)
+            combined = phase.merge_with_strategy_adjustments(adjustments, rows)
             parts.append(
                 Lane(kernel, start, lane.clients, lane.round, lane.capacity, _make_constant_adjustments_fn(combined))
             )
@@ -128,7 +128,7 @@ class PhaseTrainers:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches
         if key not in self._trainers:
             work = replace(self._work, proximal_mu=0.0) if phase.is_copy else self._work
-            work = with_training_length(work, phase.epochs, phase.steps)
+            work = override_epochs_or_steps(work, phase.epochs, phase.steps)
             usual = work == self._work and phase.batches is None
             seed = derive_batch_seed(self._seed, phase.batches)
             self._trainers[key] = (
@@ -137,7 +137,7 @@ class PhaseTrainers:
         return self._trainers[key]
 
 
-def list_lane_slices(lanes: Sequence[Lane]) -> list[slice]:
+def list_row_slices_per_lane(lanes: Sequence[Lane]) -> list[slice]:
     """Return the slice of rows that each group of clients (lane) occupies when the groups are concatenated."""
     return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
 

@@ -18,7 +18,7 @@ _NORMALIZATION = re.compile(r"Norm(\dd)?$")
 """Matches the class names of PyTorch's normalization layers, and of look-alikes such as `LlamaRMSNorm`."""
 
 
-def assign_tensor_roles(
+def assign_shared_private_or_frozen(
     module: nn.Module, layout: Layout, method: PersonalMethod, required: Sequence[str] = ()
 ) -> ParameterRoles:
     """Decide for each tensor of a model whether it is shared with the server, private to each client, or frozen.
@@ -31,13 +31,13 @@ def assign_tensor_roles(
     """
     names = _list_tensor_names(layout)
     remedy = f". Correct the pattern, or remove personal.private to use the default of {method.method}"
-    selected = match_patterns(method.private or (), names, "personal.private", remedy)
+    selected = match_tensor_name_patterns(method.private or (), names, "personal.private", remedy)
     if method.private is None or not method.patterns_replace_default:
-        selected |= frozenset(method.select_private(find_model_parts(module, layout)))
+        selected |= frozenset(method.select_private(find_head_and_norm_tensors(module, layout)))
         if unknown := sorted(selected.difference(names), key=str):
             text = f"select_private returned {unknown[0]!r}, but the model's tensors are {', '.join(names)}"
             raise ScenarioError(f"personal.method: {text}")
-    private = match_patterns(required, names, "model")
+    private = match_tensor_name_patterns(required, names, "model")
     if not method.freezes:
         return ParameterRoles(layout, private | selected)
     if selected.issuperset(layout.names):
@@ -46,10 +46,12 @@ def assign_tensor_roles(
     return ParameterRoles(layout, private - selected, selected)
 
 
-def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, remedy: str = "") -> frozenset[str]:
+def match_tensor_name_patterns(
+    patterns: Sequence[str], names: Sequence[str], key: str, remedy: str = ""
+) -> frozenset[str]:
     """Return the tensor names that match any of the glob patterns. A layer's name matches all tensors of that layer.
 
-    >>> sorted(match_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
+    >>> sorted(match_tensor_name_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
     ['body.bias', 'head.weight']
 
     Raises
@@ -66,7 +68,7 @@ def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str, reme
     return frozenset(matched)
 
 
-def find_model_parts(module: nn.Module, layout: Layout) -> ModelParts:
+def find_head_and_norm_tensors(module: nn.Module, layout: Layout) -> ModelParts:
     """Return the names of a module's tensors, of its head, and of its normalization layers."""
     names = _list_tensor_names(layout)
     layers = {path for path, layer in module.named_modules() if _is_normalization_layer(layer)}

@@ -40,7 +40,11 @@ class PersonalStateLayout:
             raise ScenarioError(f"personal.method: `start` of {method.method} must return a dict of 1-D arrays")
         self.method_vector_names = tuple(vectors)
         buffers = initial[size : size + (segments.full_layout.buffers.writable_size if vectors else 0)]
-        parts = {PRIVATE_TENSORS: segments.extract(initial, "private"), **vectors, PERSONAL_BUFFERS: buffers}
+        parts = {
+            PRIVATE_TENSORS: segments.extract_params_by_role(initial, "private"),
+            **vectors,
+            PERSONAL_BUFFERS: buffers,
+        }
         ends = pairwise((0, *accumulate(len(part) for part in parts.values())))
         self._columns = {name: slice(*pair) for name, pair in zip(parts, ends, strict=True)}
         self._device = device

@@ -13,14 +13,14 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, ArrayDevice, as_array, as_tensor, get_gpu_tensor
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, LaneSplitter, MultiPhaseKernel, can_join_lanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
-from fedsim.clients.personal.phases import PhaseTrainers, TrainingPhase, list_lane_slices
-from fedsim.clients.personal.selection import assign_tensor_roles
+from fedsim.clients.personal.phases import PersonalizationPhaseTrainers, TrainingPhase, list_row_slices_per_lane
+from fedsim.clients.personal.selection import assign_shared_private_or_frozen
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS, PersonalStateLayout
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer, check_update_clipping
@@ -56,7 +56,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each
-    node has its own instance (see `with_memory`), which reads its clients' personal states from `memory`. Training
+    node has its own instance (see `with_personal_state_store`), which reads its clients' personal states from `memory`. Training
     returns the new states in `LaneResult.personal_state`, and the node stores them for the clients that did not fail.
 
     Parameters
@@ -75,20 +75,24 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     def __init__(self, whole: Trainer, method: PersonalMethod, clip_update: float | None) -> None:
         vars(self).update(vars(whole))  # The settings and the kernel are those of the whole model.
         self.full_model_trainer, self.method, self.work = whole, method, replace(self.work, clip_update=clip_update)
-        self.segments = assign_tensor_roles(whole.module, whole.layout, method, self._config.private_tensor_patterns)
+        self.segments = assign_shared_private_or_frozen(
+            whole.module, whole.layout, method, self._config.private_tensor_patterns
+        )
         self.layout, self.lane_splitter, self.batching_key = self.segments.shared, None, whole
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else ArrayDevice(self._device)
         self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "has_per_node_init", False) else ()))
-        self._frozen = self._arrays.move_array(self.segments.extract(self._initial, "frozen"))
+        self._frozen = self._arrays.move_array(self.segments.extract_params_by_role(self._initial, "frozen"))
         self._state_layout = PersonalStateLayout(method, self.segments, self._initial, self._arrays)
         self.personal_state_size = self._state_layout.size
         self.memory = Memory(self.personal_state_size, device=self._arrays)
-        self._phases = PhaseTrainers(whole, replace(self.work, clip_update=None), self._seed)
-        self._default_adjustments = replace(NO_ADJUSTMENTS, private=self.segments.find_indices("private"))
+        self._phases = PersonalizationPhaseTrainers(whole, replace(self.work, clip_update=None), self._seed)
+        self._default_adjustments = replace(
+            NO_ADJUSTMENTS, private=self.segments.find_tensor_indices_by_role("private")
+        )
 
-    def with_memory(self, memory: Memory) -> PersonalTrainer:
+    def with_personal_state_store(self, memory: Memory) -> PersonalTrainer:
         """Return a copy of this trainer that reads the clients' personal states from `memory`.
 
         The copy uses the same `nn.Module` as this trainer.
@@ -115,12 +119,14 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
 
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial values of the parameters and buffers that are shared with the server, as a flat vector."""
-        return self.segments.extract(self.full_model_trainer.create_initial_model(*numbers), "shared").copy()
+        return self.segments.extract_params_by_role(
+            self.full_model_trainer.create_initial_model(*numbers), "shared"
+        ).copy()
 
     def build_full_model(self, params: Parameters) -> Parameters:
         """Expand the server's shared parameters to a full flat model, with initial values in all other tensors."""
         whole = self._initial.copy()
-        self.segments.insert(whole, "shared", params)
+        self.segments.insert_params_by_role(whole, "shared", params)
         return whole
 
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
@@ -128,9 +134,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         return self.full_model_trainer.to_state_dict(self.build_full_model(params))
 
     @property
-    def example_flops(self) -> float:
+    def flops_per_example(self) -> float:
         """The FLOPs of the forward pass for one example, including the private layers."""
-        return self.full_model_trainer.example_flops
+        return self.full_model_trainer.flops_per_example
 
     @property
     def personal_tensor_names(self) -> tuple[str, ...]:
@@ -167,7 +173,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return each client's gradient over all its examples, with respect to the shared parameters only."""
         starts = self._assemble_starting_models(params, self._read_private_tensors(clients))
-        return self.segments.extract(self.full_model_trainer.compute_full_gradients(starts, clients, round), "shared")
+        return self.segments.extract_params_by_role(
+            self.full_model_trainer.compute_full_gradients(starts, clients, round), "shared"
+        )
 
     def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
         """Return each client's mean loss with the shared parameters `params` and its own private parameters."""
@@ -191,9 +199,11 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         whole = self._assemble_full_client_models(params, self._state_layout.unpack(personal)[PRIVATE_TENSORS])[
             :, : self.segments.full_layout.size
         ]
-        self.segments.insert(whole, "shared", params[: self.layout.size] + deltas)
+        self.segments.insert_params_by_role(whole, "shared", params[: self.layout.size] + deltas)
         origin = np.zeros(self.segments.full_layout.size, np.float32)
-        return self.segments.extract(self.full_model_trainer.compute_fisher(origin, whole, clients), "shared")
+        return self.segments.extract_params_by_role(
+            self.full_model_trainer.compute_fisher(origin, whole, clients), "shared"
+        )
 
     def train(
         self,
@@ -202,7 +212,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         round: int,
         optimizer_state: npt.NDArray[np.float32] | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
-        custom_inputs: CustomWorkInputs | None = None,
+        custom_inputs: CustomTrainingInputs | None = None,
     ) -> LaneResult:
         """Train a group of clients with the personalization method.
 
@@ -237,7 +247,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             self._phases.train_together, lanes, [*map(self._pad_adjustments_to_full_model, lane_adjustments)], batcher
         )
         result = self._run_personalization_method(run, starts, states, lanes[0].round)
-        return [result.select_clients(rows) for rows in list_lane_slices(lanes)]
+        return [result.select_clients(rows) for rows in list_row_slices_per_lane(lanes)]
 
     def _run_personalization_method(
         self, run: Callable[[TrainingPhase], LaneResult], starts: Parameters, states: Rows, round: int
@@ -278,9 +288,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     def _assemble_full_client_models(self, shared: Parameters, private: Rows) -> Rows:
         """Build each client's full personalized model (a flat vector) from the shared, private and frozen tensors."""
         whole = as_array(torch.empty((len(private), self.segments.full_layout.total_size), device=self._arrays.device))
-        self.segments.insert(whole, "shared", shared)
-        self.segments.insert(whole, "private", private)
-        self.segments.insert(whole, "frozen", self._frozen)
+        self.segments.insert_params_by_role(whole, "shared", shared)
+        self.segments.insert_params_by_role(whole, "private", private)
+        self.segments.insert_params_by_role(whole, "frozen", self._frozen)
         return whole
 
     def _assemble_starting_models(self, shared: Parameters, private: Rows) -> Rows:
@@ -300,7 +310,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
 
         def pad(rows: Rows) -> Rows:
             whole = np.zeros((*rows.shape[:-1], self.segments.full_layout.size), rows.dtype, like=rows)
-            self.segments.insert(whole, "shared", rows)
+            self.segments.insert_params_by_role(whole, "shared", rows)
             return whole
 
         if adjustments is NO_ADJUSTMENTS:

@@ -91,7 +91,7 @@ class ZerothOrder(TrainingMethod):
         """Create zeroth-order training from `client.samples` (default 8) and `client.epsilon` (default 0.001)."""
         return ZerothOrderWork(client.samples or 8, client.epsilon or 1e-3)
 
-    def count_scalars(self, client: Any) -> int:
+    def count_uploaded_scalars(self, client: Any) -> int:
         """Return how many numbers a zeroth-order client sends per round: `client.samples` for each local step."""
         return (client.samples or 8) * (client.local_steps or 1)
 

@@ -33,14 +33,16 @@ class ConfidenceBand:
         return replace(self, low=low, high=high)
 
 
-def align_series(series: Sequence[tuple[Rounds, Vector]], *, is_finished: bool = True) -> tuple[Rounds, Vector]:
+def align_curves_by_round(
+    series: Sequence[tuple[Rounds, Vector]], *, is_finished: bool = True
+) -> tuple[Rounds, Vector]:
     """Put the metric curves of several seeds on one common list of rounds. Returns rounds (T,) and values (seeds, T).
 
     Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
     the mean covers the same seeds in every round. For runs in progress, pass `is_finished=False` to get NaN after the
     last value.
 
-    >>> align_series([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
+    >>> align_curves_by_round([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
     [[1.0, 1.0, 3.0], [nan, 5.0, 5.0]]
     """
     rounds = np.unique(np.concatenate([seed_rounds for seed_rounds, _ in series])) if series else np.zeros(0, np.int64)
@@ -69,7 +71,7 @@ def downsample_by_mean(rounds: Rounds, values: Vector, max_points: int) -> tuple
     return middles, np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
 
 
-def compute_band(
+def compute_confidence_band(
     series: Sequence[tuple[Rounds, Vector]],
     *,
     max_points: int | None = None,
@@ -82,11 +84,11 @@ def compute_band(
     any value are dropped. A run that stopped early keeps its last value in later rounds, unless `is_finished` is False.
 
     >>> one = (np.array([0, 1]), np.array([1.0, 1.0]))
-    >>> found = compute_band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
+    >>> found = compute_confidence_band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
     >>> found.mean.tolist(), found.high.round(3).tolist()   # round 0: s = sqrt 2, t(1) = 12.706, half = 12.706
     ([2.0, 1.0], [14.706, 1.0])
     """
-    rounds, values = align_series(series, is_finished=is_finished)
+    rounds, values = align_curves_by_round(series, is_finished=is_finished)
     middles, values = (
         downsample_by_mean(rounds, values, max_points) if max_points else (rounds.astype(np.float64), values)
     )

@@ -12,18 +12,18 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand, Vector, compute_band
+from fedsim.analysis.bands import ConfidenceBand, Vector, compute_confidence_band
 from fedsim.analysis.curves.x_axis import (
     TIME_AXIS,
     UPDATES_AXIS,
     MetricSeries,
-    accumulate_x_values,
+    convert_metric_to_x_coordinates,
     get_metric_for_axis,
 )
-from fedsim.analysis.figures import ForestPlot, Panel
-from fedsim.analysis.paired import adjust_by_holm, paired_difference, t_interval
-from fedsim.analysis.tables import TextTable, format_difference, format_number, format_with_interval
-from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, higher_is_better
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
+from fedsim.analysis.paired import adjust_p_values_by_holm, paired_difference, t_interval
+from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
+from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, higher_is_better
 
 BUDGET_METRICS = (get_metric_for_axis(TIME_AXIS), get_metric_for_axis(UPDATES_AXIS))
 """The stored metrics from which simulated time and the number of client updates are computed."""
@@ -36,7 +36,7 @@ AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
 
 @dataclass(frozen=True)
-class BudgetCurves:
+class MetricByBudgetCurves:
     """One metric of several strategies as a function of the training budget: simulated time or client updates.
 
     Attributes
@@ -55,28 +55,30 @@ class BudgetCurves:
         return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
 
     @property
-    def common_budget(self) -> float:
+    def largest_budget_of_all_runs(self) -> float:
         """The largest simulated time, or number of client updates, that all runs have reached."""
         return min(self._budgets_spent_by_runs)
 
-    def build_panel(self, target: float | None = None) -> Panel:
+    def build_mean_curves_plot(self, target: float | None = None) -> MetricSubplot:
         """Return a plot of each strategy's mean curve over seeds. A curve ends where its shortest run ends."""
         curves = {label: self._average_over_seeds(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
-        return Panel(
+        return MetricSubplot(
             f"{get_display_name(self.metric)} over {AXIS_LABELS[self.axis]}", curves, self.metric, target, self.axis
         )
 
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
-        band = compute_band([(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs])
+        band = compute_confidence_band(
+            [(np.arange(CURVE_POINTS), np.interp(x_values, spent, values)) for spent, values in runs]
+        )
         return replace(band, rounds=x_values[band.rounds.astype(np.int64)]).clip_to_range(
             *get_metric_bounds(self.metric)
         )
 
     def tabulate_at_equal_budget(self, baseline: str) -> TextTable:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
-        budget = self.common_budget
-        name, direction = get_display_name(self.metric), describe_direction(self.metric)
+        budget = self.largest_budget_of_all_runs
+        name, direction = get_display_name(self.metric), describe_better_direction(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
         return self._build_comparison_table(
             title, baseline, lambda spent, values: float(np.interp(budget, spent, values))
@@ -105,18 +107,18 @@ class BudgetCurves:
         }
         others = {label: paired_difference(values[label], values[baseline]) for label in values if label != baseline}
         adjusted = dict(
-            zip(others, adjust_by_holm([difference.p_value for difference in others.values()]), strict=True)
+            zip(others, adjust_p_values_by_holm([difference.p_value for difference in others.values()]), strict=True)
         )
         rows = []
         for label, by_seed in values.items():
             mean, cells = t_interval(by_seed), ("baseline", "")
             if label != baseline:
-                cells = format_difference(others[label], ".4g"), format_number(adjusted[label], ".2g")
-            rows.append((label, format_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
+                cells = format_difference_with_interval(others[label], ".4g"), format_number(adjusted[label], ".2g")
+            rows.append((label, format_mean_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
         return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 
 
-def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[BudgetCurves]:
+def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> list[MetricByBudgetCurves]:
     """Return a metric's curves over simulated time and over client updates.
 
     Parameters
@@ -137,17 +139,17 @@ def build_budget_curves(metric: str, labels: list[str], read: SeriesReader) -> l
             if not measured.keys() <= spent.keys():
                 return []
             runs[label] = {
-                seed: (np.interp(rounds, *accumulate_x_values(axis, spent[seed])), values)
+                seed: (np.interp(rounds, *convert_metric_to_x_coordinates(axis, spent[seed])), values)
                 for seed, (rounds, values) in measured.items()
             }
         if any(runs.values()):
-            curves.append(BudgetCurves(metric, axis, runs))
+            curves.append(MetricByBudgetCurves(metric, axis, runs))
     return curves
 
 
-def add_budget_panels(
-    panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: SeriesReader, labels: list[str]
-) -> list[Panel | ForestPlot]:
+def add_time_and_update_count_plots(
+    panels: list[MetricSubplot | ForestPlot], budgets: list[MetricByBudgetCurves], read: SeriesReader, labels: list[str]
+) -> list[MetricSubplot | ForestPlot]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
     If the strategies ran for very different numbers of rounds, as with different FedBuff buffer sizes, a common axis of
@@ -156,16 +158,17 @@ def add_budget_panels(
     if not budgets:
         return panels
     main = budgets[0].metric
-    target = next((panel.target for panel in panels if isinstance(panel, Panel) and panel.metric == main), None)
-    added: list[Panel | ForestPlot] = [curves.build_panel(target) for curves in budgets]
+    target = next((panel.target for panel in panels if isinstance(panel, MetricSubplot) and panel.metric == main), None)
+    added: list[MetricSubplot | ForestPlot] = [curves.build_mean_curves_plot(target) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
     if max(lengths) <= MAX_ROUNDS_RATIO * min(lengths):
         return panels + added
     for panel in panels:
-        if not isinstance(panel, Panel) or panel.x_axis != "round":
+        if not isinstance(panel, MetricSubplot) or panel.x_axis != "round":
             added.append(panel)
         elif panel.metric != main:
             added += [
-                curves.build_panel(panel.target) for curves in build_budget_curves(panel.metric, labels, read)[:1]
+                curves.build_mean_curves_plot(panel.target)
+                for curves in build_budget_curves(panel.metric, labels, read)[:1]
             ]
     return added

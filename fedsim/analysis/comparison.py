@@ -17,10 +17,15 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.budgets import BUDGET_METRICS, BudgetCurves, add_budget_panels, build_budget_curves
+from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.budgets import (
+    BUDGET_METRICS,
+    MetricByBudgetCurves,
+    add_time_and_update_count_plots,
+    build_budget_curves,
+)
 from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes
-from fedsim.analysis.figures import ForestPlot, Panel
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import (
@@ -28,35 +33,35 @@ from fedsim.analysis.paired import (
     ConfidenceInterval,
     PairedDifference,
     RoundsToTarget,
-    adjust_by_holm,
-    compute_median_rounds,
-    compute_rounds_difference,
+    adjust_p_values_by_holm,
+    compute_extra_rounds_to_target,
+    compute_median_rounds_to_target,
     log_rank_p_value,
     paired_difference,
     rounds_to_target,
     t_interval,
 )
 from fedsim.analysis.per_client import (
-    build_client_panels,
+    build_client_score_plots,
     get_global_model_metric,
     is_metric_of_untrained_model,
-    read_final_scores,
+    read_final_client_scores,
     sort_personal_metrics_first,
 )
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import (
     TextTable,
-    describe_final_values,
-    format_difference,
+    build_final_values_caption,
+    format_difference_with_interval,
+    format_mean_with_interval,
     format_number,
-    format_with_interval,
-    make_scrollable,
+    make_html_scrollable,
 )
-from fedsim.analysis.tuning import Tuning
+from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.metric import MetricDirection
 from fedsim.metrics.registry import (
-    describe_direction,
+    describe_better_direction,
     get_display_name,
     get_metric_bounds,
     get_metric_or_placeholder,
@@ -72,7 +77,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Measure:
+class ComparisonMetric:
     """A metric and how to reduce it to one number per run: its mean over all rounds, or its final value."""
 
     name: str
@@ -101,16 +106,16 @@ FINAL_VALUE_METRICS = (
 AVERAGED_METRICS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
 """Metrics that are averaged over rounds. A suffix such as `.fedvarp` does not matter."""
 DEFAULT_MEASURES = (
-    *(Measure(metric, metric) for metric in FINAL_VALUE_METRICS),
-    Measure("update_variance", "update_variance", is_mean_over_rounds=True),
-    Measure("probe_variance", "probe_variance.this", is_mean_over_rounds=True),
-    Measure("probe_bias2", "probe_bias2.this", is_mean_over_rounds=True),
-    Measure("objective_tv", "objective_tv"),
+    *(ComparisonMetric(metric, metric) for metric in FINAL_VALUE_METRICS),
+    ComparisonMetric("update_variance", "update_variance", is_mean_over_rounds=True),
+    ComparisonMetric("probe_variance", "probe_variance.this", is_mean_over_rounds=True),
+    ComparisonMetric("probe_bias2", "probe_bias2.this", is_mean_over_rounds=True),
+    ComparisonMetric("objective_tv", "objective_tv"),
 )
 
 
 @dataclass(frozen=True)
-class Target:
+class TargetMetricValue:
     """A metric value that runs should reach, such as 90% accuracy. `chosen` is True if fedsim chose it itself."""
 
     metric: str
@@ -128,7 +133,7 @@ class ComparedRun:
 
 
 @dataclass(frozen=True)
-class MeasureSummary:
+class StrategyMetricSummary:
     """One strategy's result for one metric: the mean over seeds, and the paired difference to the baseline, if any."""
 
     interval: ConfidenceInterval
@@ -169,13 +174,13 @@ class Comparison:
     baseline: str
     seeds: tuple[int, ...]
     entries: tuple[ComparedRun, ...]
-    requested_target: Target | None = None
+    requested_target: TargetMetricValue | None = None
     last: int = 1
     difference_notes: Mapping[str, str] = field(default_factory=dict)
     extra_metrics: tuple[str, ...] = ()
-    tuning: Tuning | None = None
+    tuning: GridSearchResults | None = None
 
-    def format_label(self, label: str) -> str:
+    def format_strategy_label(self, label: str) -> str:
         """Return a strategy's label for result tables.
 
         A note such as "[different data]" is added if its experimental conditions differ from the others.
@@ -266,7 +271,7 @@ class Comparison:
         }
 
     @cached_property
-    def budget_curves(self) -> list[BudgetCurves]:
+    def budget_curves(self) -> list[MetricByBudgetCurves]:
         """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
 
         The list is empty unless all compared runs simulate time.
@@ -299,13 +304,13 @@ class Comparison:
         return [entry for entry in trained if (entry.label, entry.seed) not in with_round_zero]
 
     @cached_property
-    def measures(self) -> list[Measure]:
+    def measures(self) -> list[ComparisonMetric]:
         """The metrics on which the strategies are compared. Each says how it is reduced to one number per run."""
         reported = {metric for metric, _ in self._comparable_metric_curves}
         return [measure for measure in self._candidate_comparison_metrics if measure.metric in reported]
 
     @cached_property
-    def _candidate_comparison_metrics(self) -> list[Measure]:
+    def _candidate_comparison_metrics(self) -> list[ComparisonMetric]:
         """The metrics on which strategies may be compared, including any that no run turns out to report.
 
         The order is: the personal models' metrics, accuracy, the task's metrics, requested metrics, other defaults.
@@ -314,16 +319,18 @@ class Comparison:
         extra = [
             name for name in self.extra_metrics if name not in {*task_metrics, *(m.name for m in DEFAULT_MEASURES)}
         ]
-        named = [Measure(name, name, name.partition(".")[0] in AVERAGED_METRICS) for name in (*task_metrics, *extra)]
+        named = [
+            ComparisonMetric(name, name, name.partition(".")[0] in AVERAGED_METRICS) for name in (*task_metrics, *extra)
+        ]
         measures = {measure.metric: measure for measure in (*DEFAULT_MEASURES[:1], *named, *DEFAULT_MEASURES[1:])}
         return [measures[metric] for metric in sort_personal_metrics_first(measures)]
 
-    def values(self, measure: Measure, label: str) -> list[float]:
+    def values(self, measure: ComparisonMetric, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
         series = self._get_successful_run_curves(measure.metric, label)
         return [self._reduce_curve_to_number(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
 
-    def get_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
+    def get_metric_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
 
         The value is NaN for a run that failed or was not evaluated in that round.
@@ -335,14 +342,14 @@ class Comparison:
                 by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
         return list(by_seed.values())
 
-    def _reduce_curve_to_number(self, measure: Measure, rounds: Any, values: Any) -> float:
+    def _reduce_curve_to_number(self, measure: ComparisonMetric, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
         selected = trained if measure.is_mean_over_rounds else trained[-self.last :]
         return float(np.mean(selected)) if len(selected) else nan
 
-    def count_averaged_evaluations(self, measure: Measure) -> int:
+    def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
         """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
 
         This is the requested number (`last`), or fewer if a run has fewer evaluations.
@@ -355,22 +362,26 @@ class Comparison:
         return min([self.last, *(int((by_seed[e.seed][0] > 0).sum()) for by_seed, e in completed if e.seed in by_seed)])
 
     @cached_property
-    def summaries(self) -> dict[str, dict[str, MeasureSummary]]:
+    def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:
         """The statistics by metric and strategy: mean, interval, difference to the baseline, Holm-adjusted p-value."""
         by_measure = {}
         for measure in self.measures:
             values = {label: self.values(measure, label) for label in self.labels}
             others = [label for label in self.labels if label != self.baseline]
             differences = {label: paired_difference(values[label], values[self.baseline]) for label in others}
-            adjusted = dict(zip(others, adjust_by_holm([differences[label].p_value for label in others]), strict=True))
+            adjusted = dict(
+                zip(others, adjust_p_values_by_holm([differences[label].p_value for label in others]), strict=True)
+            )
             by_measure[measure.name] = {
-                label: MeasureSummary(t_interval(values[label]), differences.get(label), adjusted.get(label, nan))
+                label: StrategyMetricSummary(
+                    t_interval(values[label]), differences.get(label), adjusted.get(label, nan)
+                )
                 for label in self.labels
             }
         return by_measure
 
     @cached_property
-    def target(self) -> Target | None:
+    def target(self) -> TargetMetricValue | None:
         """The metric value, such as 90% accuracy, for which the comparison reports the rounds needed to reach it.
 
         This is the user's target if there is one, and otherwise it is chosen automatically.
@@ -391,7 +402,9 @@ class Comparison:
                 improvement = (max(final_means) if higher else min(final_means)) - start
                 level = start + 0.95 * improvement
                 if improvement and (level > max(first) if higher else level < min(first)):
-                    return Target(measure.metric, round(level, 3 - floor(log10(abs(improvement)))), chosen=True)
+                    return TargetMetricValue(
+                        measure.metric, round(level, 3 - floor(log10(abs(improvement)))), chosen=True
+                    )
         return None
 
     @cached_property
@@ -420,12 +433,12 @@ class Comparison:
                 )
         return by_label
 
-    def compute_rounds_difference(self, label: str) -> PairedDifference:
+    def compute_extra_rounds_to_target(self, label: str) -> PairedDifference:
         """Return how many more rounds than the baseline a strategy needs to reach the target value, paired by seed.
 
         The result is NaN if a run missed the target.
         """
-        return compute_rounds_difference(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
+        return compute_extra_rounds_to_target(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
 
     def compute_log_rank_p_value(self, label: str) -> float:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
@@ -450,13 +463,13 @@ class Comparison:
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
-                median = compute_median_rounds(self.rounds_to_target[label])
+                median = compute_median_rounds_to_target(self.rounds_to_target[label])
                 row["rounds_to_target"] = median.round
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
                     row |= _build_mean_low_high_columns(
-                        "rounds_to_target_difference", self.compute_rounds_difference(label)
+                        "rounds_to_target_difference", self.compute_extra_rounds_to_target(label)
                     )
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
             rows.append(row)
@@ -469,13 +482,13 @@ class Comparison:
         """
         bounds = get_metric_bounds(metric)
         bands = {
-            label: compute_band(self.series(metric, label), max_points=max_points).clip_to_range(*bounds)
+            label: compute_confidence_band(self.series(metric, label), max_points=max_points).clip_to_range(*bounds)
             for label in self.labels
         }
         return {label: curve for label, curve in bands.items() if len(curve.rounds)}
 
     @cached_property
-    def panels(self) -> list[Panel | ForestPlot]:
+    def panels(self) -> list[MetricSubplot | ForestPlot]:
         """The subplots of the comparison's figure: accuracy, loss, paired differences, variance and client scores."""
         titles = {m.name: m for m in self.measures}
         accuracies = [name for name in titles if higher_is_better(name)]
@@ -485,8 +498,8 @@ class Comparison:
         others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
-        panels: list[Panel | ForestPlot] = [
-            Panel(m.title, self.curves(m.metric), m.metric, target=self._get_metric_target(m)) for m in shown
+        panels: list[MetricSubplot | ForestPlot] = [
+            MetricSubplot(m.title, self.curves(m.metric), m.metric, target=self._get_metric_target(m)) for m in shown
         ]
         for name in (first or others)[:1]:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
@@ -495,20 +508,20 @@ class Comparison:
             sent = {
                 label: next(filter(None, (self.series(m, label) for m in TRAFFIC_METRICS)), []) for label in self.labels
             }
-            bytes_panel = plot_against_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
+            bytes_panel = plot_against_bytes(panels[0], sent) if isinstance(panels[0], MetricSubplot) else None
             panels += [] if bytes_panel is None else [bytes_panel]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
         return [
-            *add_budget_panels(panels, self.budget_curves, self._get_successful_run_curves, self.labels),
+            *add_time_and_update_count_plots(panels, self.budget_curves, self._get_successful_run_curves, self.labels),
             *staleness,
             *self._build_client_score_plots(),
         ]
 
-    def _build_client_score_plots(self) -> list[Panel]:
+    def _build_client_score_plots(self) -> list[MetricSubplot]:
         completed = [entry for entry in self.entries if not entry.outcome.exit_code]
         runs = {label: [entry.outcome for entry in completed if entry.label == label] for label in self.labels}
-        return build_client_panels({label: read_final_scores(results) for label, results in runs.items()})
+        return build_client_score_plots({label: read_final_client_scores(results) for label, results in runs.items()})
 
     def plot(self) -> Figure:
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
@@ -522,7 +535,7 @@ class Comparison:
     def _repr_html_(self) -> str:
         return render_comparison_html(self)
 
-    def _get_metric_target(self, measure: Measure) -> float | None:
+    def _get_metric_target(self, measure: ComparisonMetric) -> float | None:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
 
     def as_json(self) -> dict[str, Any]:
@@ -574,15 +587,15 @@ def _build_mean_low_high_columns(name: str, interval: ConfidenceInterval) -> dic
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
 
-def build_tables(comparison: Comparison) -> list[TextTable]:
+def build_comparison_tables(comparison: Comparison) -> list[TextTable]:
     """Return the text tables of a strategy comparison: tuning results, each metric, and the rounds to the target."""
     result = [] if comparison.tuning is None else [comparison.tuning.as_table()]
     result += [_build_metric_table(comparison, k) for k in range(len(comparison.measures))]
     result += [] if comparison.target is None else [_build_rounds_to_target_table(comparison)]
-    return result + [table for _, table in list_budget_tables(comparison)]
+    return result + [table for _, table in list_time_and_update_count_tables(comparison)]
 
 
-def list_budget_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
+def list_time_and_update_count_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
     """Return (metric, table) pairs that compare strategies by simulated time and by number of client updates.
 
     The tables give the metric after equal time or equally many updates, and the time or updates needed for the target.
@@ -595,7 +608,7 @@ def list_budget_tables(comparison: Comparison) -> list[tuple[str, TextTable]]:
     return tables
 
 
-def build_problem_runs_table(comparison: Comparison) -> TextTable | None:
+def build_failed_or_empty_runs_table(comparison: Comparison) -> TextTable | None:
     """Return a table of the runs that failed, had no participants or are missing from the database, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in comparison.failed]
     empty = ((e, e.outcome.summary.get("empty")) for e in comparison.entries)
@@ -607,7 +620,7 @@ def build_problem_runs_table(comparison: Comparison) -> TextTable | None:
 
 def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
     measure = comparison.measures[index]
-    final_note = describe_final_values(comparison.last, comparison.count_averaged_evaluations(measure))
+    final_note = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
     mean_note = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
     period = (
         "the whole run" if measure.name == "objective_tv" else mean_note if measure.is_mean_over_rounds else final_note
@@ -618,13 +631,13 @@ def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
     has_missing_seeds = any(summary.interval.count < seeds for summary in summaries.values())
     for label in comparison.labels:
         summary = summaries[label]
-        cells = [comparison.format_label(label), format_with_interval(summary.interval)]
+        cells = [comparison.format_strategy_label(label), format_mean_with_interval(summary.interval)]
         cells += [f"{summary.interval.count}/{seeds}"] if has_missing_seeds else []
         if summary.difference is None:
             cells += ["baseline", "", ""]
         else:
             cells += [
-                format_difference(summary.difference),
+                format_difference_with_interval(summary.difference),
                 _format_p_value(summary.difference),
                 format_number(summary.p_holm, ".2g"),
             ]
@@ -637,7 +650,7 @@ def _build_metric_table(comparison: Comparison, index: int) -> TextTable:
         "p",
         "p (Holm)",
     )
-    return TextTable(f"{measure.title} ({period}{describe_direction(measure.metric)})", header, tuple(rows))
+    return TextTable(f"{measure.title} ({period}{describe_better_direction(measure.metric)})", header, tuple(rows))
 
 
 def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
@@ -648,12 +661,16 @@ def _build_rounds_to_target_table(comparison: Comparison) -> TextTable:
     for label in comparison.labels:
         reached = comparison.rounds_to_target[label]
         count = sum(not run.censored for run in reached)
-        cells = [comparison.format_label(label), str(compute_median_rounds(reached)), f"{count}/{len(reached)}"]
+        cells = [
+            comparison.format_strategy_label(label),
+            str(compute_median_rounds_to_target(reached)),
+            f"{count}/{len(reached)}",
+        ]
         if label == comparison.baseline:
             cells += ["baseline", ""]
         else:
             cells += [
-                format_difference(comparison.compute_rounds_difference(label), ".4g"),
+                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label), ".4g"),
                 format_number(comparison.compute_log_rank_p_value(label), ".2g"),
             ]
         rows.append(tuple(cells))
@@ -673,10 +690,10 @@ def _format_p_value(difference: PairedDifference) -> str:
 
 def render_comparison_html(comparison: Comparison) -> str:
     """Return the result tables and the failed runs of a strategy comparison as HTML for a notebook."""
-    body = "".join(table.as_html() for table in build_tables(comparison))
+    body = "".join(table.as_html() for table in build_comparison_tables(comparison))
     failures = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in comparison.failed]
     name, folder = escape(comparison.name), escape(str(comparison.folder))
     title = f"<p><b>{name}</b>, {len(comparison.seeds)} seeds, in <code>{folder}</code></p>"
-    return make_scrollable(
+    return make_html_scrollable(
         escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in failures))
     )

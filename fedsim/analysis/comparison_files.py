@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from fedsim.analysis import paper_figure, paper_table
-from fedsim.analysis.comparison import Comparison, build_problem_runs_table, build_tables
+from fedsim.analysis.comparison import Comparison, build_comparison_tables, build_failed_or_empty_runs_table
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.tuning import TUNING_FILE as TUNING
@@ -33,8 +33,10 @@ def write_comparison_files(comparison: Comparison) -> None:
     atomic_write(comparison.folder / JSON_FILE, f"{content}\n".encode())
     title = escape_control_characters(comparison.name)
     atomic_write(comparison.folder / PNG_FILE, render_panels_png(title, comparison.panels))
-    problems = build_problem_runs_table(comparison)
-    sections = map(PageSection.from_table, [*build_tables(comparison), *([] if problems is None else [problems])])
+    problems = build_failed_or_empty_runs_table(comparison)
+    sections = map(
+        PageSection.from_table, [*build_comparison_tables(comparison), *([] if problems is None else [problems])]
+    )
     atomic_write(comparison.folder / HTML_FILE, page(comparison.name, comparison.panels, [*sections]).encode())
     atomic_write(comparison.folder / paper_table.TEX_FILE, paper_table.as_tex(comparison).encode())
     atomic_write(comparison.folder / paper_table.MARKDOWN_FILE, paper_table.as_markdown(comparison).encode())

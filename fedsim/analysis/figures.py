@@ -17,7 +17,7 @@ from fedsim.analysis.bands import ConfidenceBand
 from fedsim.analysis.paired import PairedDifference
 from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
-from fedsim.system.plot_style import AXIS_COLOR, STYLE, set_plain_log_ticks
+from fedsim.system.plot_style import AXIS_COLOR, STYLE, label_log_axis_with_plain_numbers
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -29,7 +29,7 @@ GRID_COLOR = "#E8E8E8"
 
 
 @dataclass(frozen=True)
-class Panel:
+class MetricSubplot:
     """One subplot: the curves of a metric by strategy label. `target` is drawn as a horizontal line."""
 
     title: str
@@ -44,18 +44,18 @@ class Panel:
         return format_unit(self.metric)
 
     @property
-    def positive_range(self) -> tuple[float, float]:
+    def positive_y_range(self) -> tuple[float, float]:
         """The lowest and the highest positive y value of the plotted curves, or (0, 0) if no value is positive."""
         means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
     @property
-    def log_axis_floor(self) -> float | None:
+    def log_y_axis_lower_limit(self) -> float | None:
         """The y value at which a subplot's confidence bands are cut off on a log axis, or None if the axis is linear.
 
         A log axis is used if lower values of the metric are better and its mean curves span more than a factor of 5.
         """
-        low, high = self.positive_range
+        low, high = self.positive_y_range
         return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 
@@ -67,12 +67,12 @@ class ForestPlot:
     rows: Mapping[str, PairedDifference]
 
 
-def list_curve_labels(panels: Sequence[Panel | ForestPlot]) -> list[str]:
+def list_curve_labels(panels: Sequence[MetricSubplot | ForestPlot]) -> list[str]:
     """Return the distinct curve labels of all subplots, in order. A label's index determines its color."""
-    return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
+    return list(dict.fromkeys(label for panel in panels if isinstance(panel, MetricSubplot) for label in panel.curves))
 
 
-def render_panels_png(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
+def render_panels_png(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> bytes:
     """Draw a grid of subplots with a title and a shared legend, and return it as PNG bytes."""
     from matplotlib import rc_context
 
@@ -82,7 +82,7 @@ def render_panels_png(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes
         return render_png(figure, {"Title": title})
 
 
-def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestPlot]) -> None:
+def draw_panel_grid(figure: Figure, title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> None:
     """Draw a grid of subplots with a shared legend into an empty matplotlib figure, and resize the figure to fit."""
     from matplotlib import rc_context
     from matplotlib.lines import Line2D
@@ -116,17 +116,17 @@ def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestP
         )
         for index, panel in enumerate(panels):
             axes = figure.add_subplot(rows, columns, index + 1)
-            if isinstance(panel, Panel):
+            if isinstance(panel, MetricSubplot):
                 draw_curves(axes, panel, labels)
             else:
                 draw_forest_plot(axes, panel, labels)
 
 
-def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 1.0) -> None:
+def draw_curves(axes: Axes, panel: MetricSubplot, labels: Sequence[str], scale: float = 1.0) -> None:
     """Draw mean curves and their confidence bands on matplotlib axes. `scale` multiplies line and marker sizes."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
-    log_floor = panel.log_axis_floor
+    log_floor = panel.log_y_axis_lower_limit
     for label, curve in panel.curves.items():
         k = labels.index(label)
         color = COLORS[k % len(COLORS)]
@@ -160,13 +160,13 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _needs_log_x_axis(panel):
         axes.set_xscale("log", nonpositive="mask")
-        set_plain_log_ticks(axes.xaxis)
+        label_log_axis_with_plain_numbers(axes.xaxis)
     axes.margins(x=0.01)
     axes.grid(axis="y", color=GRID_COLOR, lw=0.8)
     axes.set_axisbelow(True)
 
 
-def _needs_log_x_axis(panel: Panel) -> bool:
+def _needs_log_x_axis(panel: MetricSubplot) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
     if get_metric_definition(panel.x_axis) is None:  # The axis is a property of the clients, such as p_i.
@@ -175,13 +175,13 @@ def _needs_log_x_axis(panel: Panel) -> bool:
     return panel.x_axis != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
 
 
-def _set_log_y_axis(axes: Axes, panel: Panel) -> None:
+def _set_log_y_axis(axes: Axes, panel: MetricSubplot) -> None:
     """Make a plot's y axis logarithmic, starting slightly below the lowest mean curve, with plain tick labels."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
-    low, high = panel.positive_range
+    low, high = panel.positive_y_range
     axes.set_yscale("log")
-    set_plain_log_ticks(axes.yaxis)
+    label_log_axis_with_plain_numbers(axes.yaxis)
     axes.set_ylim(bottom=low / 1.35)
     if high / low < 100:
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
@@ -198,7 +198,7 @@ def draw_forest_plot(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale
         k = labels.index(label) if label in labels else row
         color = COLORS[k % len(COLORS)]
         axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
-        filled = color if difference.significant_side else "white"
+        filled = color if difference.significant_direction else "white"
         axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
         axes.annotate(
             label,

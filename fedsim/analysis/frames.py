@@ -60,7 +60,7 @@ def load(
     if not isinstance(store, Store):
         folder = _find_runs_folder(store)
         runs = [str(folder)] if runs is None and folder is not None else runs
-    with nullcontext(store) if isinstance(store, Store) else open_for_reading(store) as opened:
+    with nullcontext(store) if isinstance(store, Store) else open_database_for_reading(store) as opened:
         frame, problems = load_and_check_metrics(opened, runs, metrics)
     for problem in problems:
         warnings.warn(problem, stacklevel=2)
@@ -113,15 +113,15 @@ def load_and_check_metrics(
     return frame, [f"these runs have no metric {name}{did_you_mean(name, known)}" for name in missing if known]
 
 
-def find_up_to_date_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
+def find_database_with_all_metrics(folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the path or URL of the database that holds all metrics of a run.
 
     Returns None if the run has no database, or if some of its metrics are still waiting to be written.
     """
-    from fedsim.metrics.outputs import locate_summary_store
+    from fedsim.metrics.outputs import locate_database_from_summary
     from fedsim.metrics.spool import SPOOL_FILE
 
-    return None if (folder / SPOOL_FILE).exists() else locate_summary_store(folder, summary)
+    return None if (folder / SPOOL_FILE).exists() else locate_database_from_summary(folder, summary)
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
@@ -129,7 +129,7 @@ def load_run(folder: str | Path) -> pd.DataFrame:
     from fedsim.metrics.summary import read_summary
 
     summary = read_summary(folder)
-    store = find_up_to_date_store(Path(folder), summary)
+    store = find_database_with_all_metrics(Path(folder), summary)
     if store is not None:
         try:
             return load(store, runs=[str(summary["run"])])
@@ -151,14 +151,14 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
 
     by_store: dict[str, dict[str, Path]] = {}
     for result in runs:
-        address = find_up_to_date_store(result.folder, result.summary) or ""
+        address = find_database_with_all_metrics(result.folder, result.summary) or ""
         by_store.setdefault(address, {})[str(result.summary["run"])] = result.folder
     frames = []
     for store, folders in by_store.items():
         stored_ids: list[str] = []
         with suppress(ScenarioError):  # The store may have been removed or replaced.
             if store:
-                with open_for_reading(store) as opened:
+                with open_database_for_reading(store) as opened:
                     stored_ids = [row.run for row in opened.runs([*folders])]
                     frames.append(_read_metrics_dataframe(opened, stored_ids, metrics))
         for run in (run for run in folders if run not in stored_ids):
@@ -185,19 +185,19 @@ def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
     return frame.astype({"round": "int64"})
 
 
-def open_for_reading(store: str | Path) -> Store:
+def open_database_for_reading(store: str | Path) -> Store:
     """Open a results database read-only, given its file, its URL or a folder of runs. May raise ScenarioError."""
     return _open_results_database(store, writes=False)
 
 
-def open_for_writing(store: str | Path) -> Store:
+def open_database_for_writing(store: str | Path) -> Store:
     """Open an existing results database for writing, given its file, its URL or a folder of runs."""
-    with open_for_reading(store) as opened:
+    with open_database_for_reading(store) as opened:
         url = opened.url
     return _open_results_database(url, writes=True)
 
 
-def choose_store(arguments: Sequence[str], store: str | None) -> str:
+def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
     """Choose the results database in which a command looks up the runs named on its command line.
 
     The result is `store` (the `--store` option) if given, else that of the first run folder, else runs/fedsim.db.
@@ -207,15 +207,15 @@ def choose_store(arguments: Sequence[str], store: str | None) -> str:
     for argument in arguments:
         # It may also be a run name that matches an unrelated folder.
         if argument.strip() and os.path.isdir(resolve_path(argument)):
-            address = str(resolve_store(argument))
+            address = str(resolve_database_location(argument))
             if "://" in address or os.path.isfile(address):
                 return address
     return "runs/fedsim.db"
 
 
-def resolve_store(store: str | Path) -> str | Path:
+def resolve_database_location(store: str | Path) -> str | Path:
     """Return the file or URL of the results database, given that file or URL, its folder, or a run or study folder."""
-    from fedsim.metrics.outputs import locate_summary_store
+    from fedsim.metrics.outputs import locate_database_from_summary
     from fedsim.metrics.summary import read_summary
 
     if "://" in str(store):
@@ -230,7 +230,7 @@ def resolve_store(store: str | Path) -> str | Path:
         return inside
     for run_folder in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
         with suppress(ScenarioError):  # Skip damaged summaries.
-            if recorded := locate_summary_store(run_folder, read_summary(run_folder)):
+            if recorded := locate_database_from_summary(run_folder, read_summary(run_folder)):
                 return recorded
     return beside if beside.exists() else inside
 
@@ -247,7 +247,7 @@ def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    address = store if isinstance(store, URL) else resolve_store(store)
+    address = store if isinstance(store, URL) else resolve_database_location(store)
     try:
         return Store(address, create=writes, busy_s=10.0)  # A run may be writing at the same time.
     except (SQLAlchemyError, StoreError) as error:

@@ -68,7 +68,7 @@ class _RunWithScenario(Protocol):
 
 
 @dataclass(frozen=True)
-class RunGroup:
+class SameScenarioRunGroup:
     """Runs that have the same scenario and differ only in the seed, with a label for plots and tables."""
 
     label: str
@@ -101,7 +101,7 @@ def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
     return {seed: run.run for seed, run in latest.items()}
 
 
-def describe_excluded_runs(groups: Iterable[RunGroup]) -> str:
+def describe_excluded_runs(groups: Iterable[SameScenarioRunGroup]) -> str:
     """Return a note on the failed, unfinished or repeated runs that the statistics omit, or an empty string."""
     return "; ".join(f"{group.label}: {group.excluded_runs_note}" for group in groups if group.excluded_runs_note)
 
@@ -183,12 +183,12 @@ class _YamlNestingLevel:
         return f"{self.path}.{key}" if self.path else key
 
 
-def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
+def group_runs_by_scenario(runs: Sequence[RunDescription]) -> list[SameScenarioRunGroup]:
     """Group runs that differ only in the seed. Each group is labeled with the settings that distinguish it.
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
     >>> made = [RunDescription(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
-    >>> [(group.label, sorted(group.run_id_by_seed)) for group in group_by_scenario(made)]
+    >>> [(group.label, sorted(group.run_id_by_seed)) for group in group_runs_by_scenario(made)]
     [('beta=0', [0, 1]), ('beta=1', [0, 1])]
     """
     groups: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
@@ -202,7 +202,7 @@ def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
     labels = _build_group_labels(
         [_get_grouping_settings(members[0]) for members in groups.values()], list(groups.values())
     )
-    return [RunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
+    return [SameScenarioRunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
 
 
 def _get_grouping_settings(run: RunDescription) -> dict[str, str]:
@@ -221,14 +221,14 @@ def _select_settings_to_compare(scenario: str) -> dict[str, str]:
     }
 
 
-def find_common_name(names: Iterable[str]) -> str:
+def find_common_scenario_name(names: Iterable[str]) -> str:
     """Return the scenario name that these run names share, or an empty string if they share none.
 
-    >>> find_common_name(["digits: fedavg", "digits: mifa"])
+    >>> find_common_scenario_name(["digits: fedavg", "digits: mifa"])
     'digits'
-    >>> find_common_name(["one", "one"])
+    >>> find_common_scenario_name(["one", "one"])
     'one'
-    >>> find_common_name(["one", "two"])
+    >>> find_common_scenario_name(["one", "two"])
     ''
     """
     distinct = {*names}

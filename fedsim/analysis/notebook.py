@@ -10,9 +10,9 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from fedsim.analysis.bands import compute_band
-from fedsim.analysis.figures import ForestPlot, Panel, draw_panel_grid
-from fedsim.analysis.tables import TextTable, make_scrollable
+from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.figures import ForestPlot, MetricSubplot, draw_panel_grid
+from fedsim.analysis.tables import TextTable, make_html_scrollable
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import escape_control_characters
@@ -31,7 +31,7 @@ class NotebookFigure(Figure):
         return file.getvalue()
 
 
-def plot(title: str, panels: Sequence[Panel | ForestPlot]) -> Figure:
+def plot(title: str, panels: Sequence[MetricSubplot | ForestPlot]) -> Figure:
     """Return a matplotlib figure with the given subplots, for a notebook. It is not registered with pyplot."""
     figure = NotebookFigure()
     FigureCanvasAgg(figure)
@@ -43,17 +43,17 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
     reported = set(rounds["metric"])
     named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
-    panels: list[Panel | ForestPlot] = []
+    panels: list[MetricSubplot | ForestPlot] = []
     for metric in dict.fromkeys([*MAIN_METRICS, *named, "train_loss"]):
         if metric not in reported:
             continue
         rows = rounds[rounds["metric"] == metric].sort_values("round")
-        curve = compute_band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).clip_to_range(
+        curve = compute_confidence_band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).clip_to_range(
             *get_metric_bounds(metric)
         )
         if len(curve.rounds):
             curves = {str(summary.get("strategy", "")): curve}
-            panels.append(Panel(get_display_name(metric), curves, metric))
+            panels.append(MetricSubplot(get_display_name(metric), curves, metric))
     return plot(str(summary.get("name", "")), panels)
 
 
@@ -65,6 +65,6 @@ def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     for name, value in summary.get("final", {}).items():
         if name != "round":
             rows.append((get_display_name(name), f"{float(value):.5g} {format_unit(name)}".rstrip()))
-    return make_scrollable(
+    return make_html_scrollable(
         escape_control_characters(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html())
     )

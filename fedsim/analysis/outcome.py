@@ -46,11 +46,15 @@ class RunResult:
         """The run's most important final metrics, such as test accuracy and loss, for a one-line summary."""
         # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
         fine_tuned = (name for name in self.final if name.startswith("personal_") and name.endswith("_mean"))
-        names = (*MAIN_METRICS, *fine_tuned) if self.personal_metric is None else (self.personal_metric,)
+        names = (
+            (*MAIN_METRICS, *fine_tuned)
+            if self.main_personalization_metric is None
+            else (self.main_personalization_metric,)
+        )
         return {name: float(self.final[name]) for name in names if name in self.final}
 
     @property
-    def personal_metric(self) -> str | None:
+    def main_personalization_metric(self) -> str | None:
         """The main metric of a personalized run, such as `personal_accuracy_mean`. None without personal models."""
         per_client = self.summary.get("judged") or {}
         return f"personal_{per_client['metric']}_mean" if per_client.get("personal_models") else None

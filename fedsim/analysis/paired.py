@@ -46,7 +46,7 @@ class PairedDifference(ConfidenceInterval):
     p_value: float
 
     @property
-    def significant_side(self) -> str:
+    def significant_direction(self) -> str:
         """Whether the whole confidence interval is "above" or "below" zero. An empty string if it is neither."""
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
@@ -111,10 +111,10 @@ def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
     return float(2 * stdtr(count - 1, -abs(mean) / (spread / sqrt(count))))
 
 
-def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
+def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:
     """Adjust p-values by Holm's method, which controls the family-wise error rate. NaN is kept and not counted.
 
-    >>> adjust_by_holm([0.01, 0.04, 0.03])
+    >>> adjust_p_values_by_holm([0.01, 0.04, 0.03])
     [0.03, 0.06, 0.06]
     """
     order = sorted((k for k, p in enumerate(p_values) if p == p), key=lambda k: p_values[k])
@@ -131,7 +131,7 @@ class RoundsToTarget:
     """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
     `evaluation_interval` is the number of rounds since the previous evaluation, so the target was first reached between
-    `earliest_possible_round` and `round`. If the run never reached the target, `censored` is True and `round` is its
+    `earliest_round_reaching_target` and `round`. If the run never reached the target, `censored` is True and `round` is its
     last evaluated round.
     """
 
@@ -140,7 +140,7 @@ class RoundsToTarget:
     evaluation_interval: int = 1
 
     @property
-    def earliest_possible_round(self) -> int:
+    def earliest_round_reaching_target(self) -> int:
         """The earliest round in which a run may have reached a target metric value, such as 90% accuracy.
 
         The model is not evaluated in every round, so this is the round after the last evaluation that missed the
@@ -166,7 +166,7 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
     return RoundsToTarget(int(rounds[-1]) if len(rounds) else 0, censored=True)
 
 
-def compute_rounds_difference(
+def compute_extra_rounds_to_target(
     runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
 ) -> PairedDifference:
     """Return the mean per-seed difference `runs - times * baseline` in the rounds needed to reach a target value.
@@ -176,7 +176,7 @@ def compute_rounds_difference(
     lowest and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
-    >>> apart = compute_rounds_difference([late, late], [soon, soon])
+    >>> apart = compute_extra_rounds_to_target([late, late], [soon, soon])
     >>> apart.mean, apart.low, apart.high
     (10.0, 1.0, 19.0)
     """
@@ -184,8 +184,8 @@ def compute_rounds_difference(
         return paired_difference([], [])
     rounds, baseline_rounds = [run.round for run in runs], [times * run.round for run in baseline]
     observed = paired_difference(rounds, baseline_rounds)
-    lowest = paired_difference([run.earliest_possible_round for run in runs], baseline_rounds)
-    highest = paired_difference(rounds, [times * run.earliest_possible_round for run in baseline])
+    lowest = paired_difference([run.earliest_round_reaching_target for run in runs], baseline_rounds)
+    highest = paired_difference(rounds, [times * run.earliest_round_reaching_target for run in baseline])
     may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
     p_value = 1.0 if may_be_zero else (lowest if lowest.mean > 0 else highest).p_value
     return replace(observed, low=lowest.low, high=highest.high, p_value=p_value)
@@ -289,17 +289,17 @@ def _compute_all_subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArra
     return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 
-def compute_median_rounds(runs: Sequence[RoundsToTarget]) -> RoundsToTarget:
+def compute_median_rounds_to_target(runs: Sequence[RoundsToTarget]) -> RoundsToTarget:
     """Return the median over seeds of the number of rounds needed to reach a target value of a metric.
 
     If fewer than half of the runs reached the target, the result is only a lower bound and is marked `censored`.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
-    >>> str(compute_median_rounds([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
+    >>> str(compute_median_rounds_to_target([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
     '20'
     >>> missed = RoundsToTarget(30, censored=True)
-    >>> str(compute_median_rounds([RoundsToTarget(10), missed, missed]))
+    >>> str(compute_median_rounds_to_target([RoundsToTarget(10), missed, missed]))
     '>30'
     """
     assert runs, "a median needs at least one seed"

@@ -11,7 +11,15 @@ from math import ceil
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.analysis.figures import COLORS, DASHES, ForestPlot, Panel, draw_curves, draw_forest_plot, list_curve_labels
+from fedsim.analysis.figures import (
+    COLORS,
+    DASHES,
+    ForestPlot,
+    MetricSubplot,
+    draw_curves,
+    draw_forest_plot,
+    list_curve_labels,
+)
 from fedsim.system.plot_style import STYLE
 
 if TYPE_CHECKING:
@@ -43,7 +51,7 @@ _STYLE: dict[Any, Any] = STYLE | {
 
 def render_vector_figure(
     title: str,
-    panels: Sequence[Panel | ForestPlot],
+    panels: Sequence[MetricSubplot | ForestPlot],
     kind: Literal["pdf", "svg"],
     width: Literal["column", "text"] | None = None,
 ) -> bytes:
@@ -86,8 +94,8 @@ def render_vector_figure(
     return file.getvalue()
 
 
-def _draw_panel(axes: Axes, panel: Panel | ForestPlot, labels: Sequence[str]) -> None:
-    if isinstance(panel, Panel):
+def _draw_panel(axes: Axes, panel: MetricSubplot | ForestPlot, labels: Sequence[str]) -> None:
+    if isinstance(panel, MetricSubplot):
         draw_curves(axes, panel, labels, scale=0.7)
         axes.set_ylabel(fill(f"{panel.title} ({panel.unit})" if panel.unit else panel.title, LABEL_WRAP_LENGTH))
     else:

@@ -12,12 +12,17 @@ from math import floor, isfinite, log10
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import CONFIDENCE_LEVEL, ConfidenceInterval, compute_median_rounds, paired_difference
+from fedsim.analysis.paired import (
+    CONFIDENCE_LEVEL,
+    ConfidenceInterval,
+    compute_median_rounds_to_target,
+    paired_difference,
+)
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.registry import format_unit, get_display_name
 
 if TYPE_CHECKING:
-    from fedsim.analysis.comparison import Comparison, Measure
+    from fedsim.analysis.comparison import Comparison, ComparisonMetric
 
 TITLE_WRAP_LENGTH = 20
 """Column titles in LaTeX are wrapped at this many characters."""
@@ -25,7 +30,7 @@ TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
 
 
 @dataclass(frozen=True)
-class TableSyntax:
+class TableMarkupSyntax:
     """How LaTeX or Markdown writes the parts of a results table: text, powers of ten, plus-minus, bold and arrows."""
 
     escape: Callable[[str], str]
@@ -61,10 +66,10 @@ def escape_markdown(text: str) -> str:
     return "".join(f"\\{letter}" if letter in r"\`*_{}[]<>#|~" else letter for letter in " ".join(text.split()))
 
 
-_TEX = TableSyntax(
+_TEX = TableMarkupSyntax(
     escape_latex, r"{} \times 10^{{{}}}", "${}$", r"{} \pm {}", r"\mathbf{{{}}}", r"$\uparrow$", r"$\downarrow$"
 )
-_MARKDOWN = TableSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓")
+_MARKDOWN = TableMarkupSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓")
 
 
 def as_tex(comparison: Comparison) -> str:
@@ -102,14 +107,14 @@ def as_csv(comparison: Comparison) -> str:
                 f"{measure.name}_high": interval.high,
             }
             row[f"{measure.name}_seeds"] = interval.count
-            row[f"{measure.name}_best"] = label == find_significant_winner(comparison, measure)
+            row[f"{measure.name}_best"] = label == find_significantly_best_strategy(comparison, measure)
         if comparison.target is not None:
-            row["rounds_to_target"] = str(compute_median_rounds(comparison.rounds_to_target[label]))
+            row["rounds_to_target"] = str(compute_median_rounds_to_target(comparison.rounds_to_target[label]))
         rows.append(row)
     return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
 
 
-def find_significant_winner(comparison: Comparison, measure: Measure) -> str | None:
+def find_significantly_best_strategy(comparison: Comparison, measure: ComparisonMetric) -> str | None:
     """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
     Strategies without a finished run are ignored. The result is None if neither high nor low values are better.
@@ -121,7 +126,7 @@ def find_significant_winner(comparison: Comparison, measure: Measure) -> str | N
         return None
     higher = measure.better_direction == "higher"
     best = (max if higher else min)(means, key=means.__getitem__)
-    sides = {paired_difference(values[best], values[label]).significant_side for label in means if label != best}
+    sides = {paired_difference(values[best], values[label]).significant_direction for label in means if label != best}
     return best if sides == {"above" if higher else "below"} else None
 
 
@@ -143,7 +148,7 @@ def format_mean_and_half_width(mean: float, half: float) -> tuple[str, str]:
     return f"{mean:.{decimals}f}", f"{half:.{decimals}f}"
 
 
-def _format_mean_cell(interval: ConfidenceInterval, bold: bool, syntax: TableSyntax) -> str:
+def _format_mean_cell(interval: ConfidenceInterval, bold: bool, syntax: TableMarkupSyntax) -> str:
     if not isfinite(interval.mean):
         return "–" if syntax is _MARKDOWN else "--"
     size = floor(log10(abs(interval.mean))) if interval.mean else 0
@@ -156,7 +161,7 @@ def _format_mean_cell(interval: ConfidenceInterval, bold: bool, syntax: TableSyn
     return syntax.number_format.format(text)
 
 
-def _format_header(comparison: Comparison, syntax: TableSyntax) -> list[str]:
+def _format_header(comparison: Comparison, syntax: TableMarkupSyntax) -> list[str]:
     cells = ["strategy"]
     for measure in comparison.measures:
         unit = format_unit(measure.metric)
@@ -174,26 +179,28 @@ def _format_header(comparison: Comparison, syntax: TableSyntax) -> list[str]:
     return cells
 
 
-def _format_column_title(title: str, arrow: str, syntax: TableSyntax) -> str:
+def _format_column_title(title: str, arrow: str, syntax: TableMarkupSyntax) -> str:
     """Return the title of a table column with its direction arrow. In LaTeX, long titles are wrapped."""
     lines = [syntax.escape(line) for line in (wrap(title, TITLE_WRAP_LENGTH) if syntax is _TEX else [title])]
     lines[-1] = f"{lines[-1]} {arrow}".rstrip()
     return lines[0] if len(lines) == 1 else "\\shortstack[r]{" + r"\\".join(lines) + "}"
 
 
-def _build_strategy_rows(comparison: Comparison, syntax: TableSyntax) -> list[list[str]]:
-    winners = {measure.name: find_significant_winner(comparison, measure) for measure in comparison.measures}
+def _build_strategy_rows(comparison: Comparison, syntax: TableMarkupSyntax) -> list[list[str]]:
+    winners = {measure.name: find_significantly_best_strategy(comparison, measure) for measure in comparison.measures}
     rows = []
     for label in comparison.labels:
         intervals = {
             measure.name: comparison.summaries[measure.name][label].interval for measure in comparison.measures
         }
         row = [
-            syntax.escape(comparison.format_label(label)),
+            syntax.escape(comparison.format_strategy_label(label)),
             *(_format_mean_cell(interval, label == winners[name], syntax) for name, interval in intervals.items()),
         ]
         if comparison.target is not None:
-            row.append(syntax.number_format.format(str(compute_median_rounds(comparison.rounds_to_target[label]))))
+            row.append(
+                syntax.number_format.format(str(compute_median_rounds_to_target(comparison.rounds_to_target[label])))
+            )
         rows.append(row)
     return rows
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import func, select
 
-from fedsim.analysis.frames import find_up_to_date_store, open_for_reading, read_rounds_csv
+from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.store import schema
@@ -45,7 +45,7 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
     within = (blobs.run == run) & (blobs.name == PARTICIPANTS_VECTOR) & (blobs.round >= first) & (blobs.round <= last)
     sizes = select(func.count(), func.coalesce(func.sum(func.length(blobs.data)), 0), func.min(blobs.round))
     query = select(blobs.round, blobs.dtype, blobs.data).where(within)
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         count, size, begin = connection.execute(sizes.where(within)).one()
         stride = max(1, -(-int(size) // MAX_QUERY_BYTES), -(-int(count) // MAX_QUERY_ROUNDS))
         if stride > 1:
@@ -87,7 +87,7 @@ def compute_participation_grid(
     }
 
 
-def summarize_clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
+def summarize_client_participation(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
     """Return the participation count, last round and failure count of `limit` clients, starting at id `offset`."""
     record = read_participants(store, run, num_clients, 1, 2**53)
     page = range(offset, min(num_clients, offset + limit))
@@ -100,7 +100,7 @@ def summarize_clients(store: Store, run: str, num_clients: int, offset: int, lim
     failures = (
         select(notices.client, func.count()).where(notices.run == run, notices.client >= 0).group_by(notices.client)
     )
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         failed = {int(row[0]): int(row[1]) for row in connection.execute(failures)}
     rounds = len(record.rounds)
     rows = [
@@ -116,7 +116,7 @@ def summarize_clients(store: Store, run: str, num_clients: int, offset: int, lim
     return {"total": num_clients, "rounds": rounds, "every": record.stride, "clients": rows}
 
 
-def participants_differ(first: RunResult, second: RunResult, *, all_replied: bool) -> bool:
+def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
     Pass `all_replied=True` if every invited client replied. Equal schedule hashes then prove equal participants.
@@ -141,11 +141,11 @@ def _hash_participants(run: RunResult, last: int) -> str:
     query = select(blobs.round, blobs.data).where(
         blobs.run == run.summary["run"], blobs.name == PARTICIPANTS_VECTOR, blobs.round <= last
     )
-    address = find_up_to_date_store(run.folder, run.summary)
+    address = find_database_with_all_metrics(run.folder, run.summary)
     if address is None:
         return ""
     try:
-        with open_for_reading(address) as store, store.reading() as connection:
+        with open_database_for_reading(address) as store, store.read_connection() as connection:
             rows = connection.execute(query.order_by(blobs.round)).cursor.fetchall()
     except ScenarioError:
         return ""

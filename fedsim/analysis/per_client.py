@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 import numpy as np
 from sqlalchemy import func, select
 
-from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_band
-from fedsim.analysis.figures import Panel
-from fedsim.analysis.frames import find_up_to_date_store, open_for_reading
+from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.figures import MetricSubplot
+from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
-from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, group_by_absence
+from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, average_by_rounds_absent
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.store import schema
@@ -58,7 +58,7 @@ def sort_personal_metrics_first(metrics: Iterable[str]) -> list[str]:
 def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | None:
     """Return the round and the scores of a run's latest per-client evaluation, or None if it has none."""
     blobs = schema.blobs.c
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         last = connection.execute(select(func.max(blobs.round)).where(blobs.run == run, blobs.name == CLIENTS)).scalar()
         if last is None:
             return None
@@ -69,13 +69,13 @@ def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | Non
     return None if scores is None else (int(last), scores)
 
 
-def read_final_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
+def read_final_client_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
     """Return the last per-client evaluation of each run that has one, as read from the results database."""
     evaluations = []
     for run in runs:
-        address = find_up_to_date_store(run.folder, run.summary) if "judged" in run.summary else None
+        address = find_database_with_all_metrics(run.folder, run.summary) if "judged" in run.summary else None
         if address is not None:
-            with suppress(ScenarioError), open_for_reading(address) as store:  # The database may be gone.
+            with suppress(ScenarioError), open_database_for_reading(address) as store:  # The database may be gone.
                 evaluations.append(read_client_scores(store, str(run.summary["run"])))
     return [scores for _, scores in filter(None, evaluations)]
 
@@ -100,9 +100,9 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
 
 
 def _average_scores_by_rounds_absent(scores: ClientScores, kind: str) -> CurvePoints | None:
-    values = scores.get_included_values(kind)
-    means = group_by_absence(values, scores.rounds_absent)
-    lengths = group_by_absence(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
+    values = scores.get_scores_of_included_clients(kind)
+    means = average_by_rounds_absent(values, scores.rounds_absent)
+    lengths = average_by_rounds_absent(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
     if len(means) < 2:
         return None
     return (
@@ -133,7 +133,7 @@ CLIENT_SCORE_PLOTS = (
 )
 
 
-def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Panel]:
+def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list[MetricSubplot]:
     """Return plots of the clients' final scores: by percentile, by participation probability and by length of absence.
 
     `runs` holds the scores of each seed, by strategy label. With several strategies, each has one curve: that of its
@@ -156,7 +156,7 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
             if points := [*filter(None, (view.compute(scores, kind) for scores in seeds if kind in scores.values))]:
                 bands[label] = _average_curves_over_seeds(points).clip_to_range(*get_metric_bounds(name))
         if bands:
-            panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
+            panels.append(MetricSubplot(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, x_axis=view.axis))
     return panels
 
 
@@ -166,10 +166,10 @@ def _average_curves_over_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):
         x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
-    return replace(compute_band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
+    return replace(compute_confidence_band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
 
 
-def describe_client_scores(store: Store, run: str) -> dict[str, object]:
+def build_client_score_plot_data(store: Store, run: str) -> dict[str, object]:
     """Return the plots of a run's latest per-client evaluation as JSON data.
 
     The `views` entry lists the plots. It is empty if the run has no per-client evaluation.

@@ -18,37 +18,42 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.budgets import BUDGET_METRICS, BudgetCurves, add_budget_panels, build_budget_curves
-from fedsim.analysis.figures import ForestPlot, Panel, render_panels_png
+from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.budgets import (
+    BUDGET_METRICS,
+    MetricByBudgetCurves,
+    add_time_and_update_count_plots,
+    build_budget_curves,
+)
+from fedsim.analysis.figures import ForestPlot, MetricSubplot, render_panels_png
 from fedsim.analysis.frames import describe_stored_run
 from fedsim.analysis.grouping import (
     IGNORED_SECTIONS,
-    RunGroup,
+    SameScenarioRunGroup,
     describe_excluded_runs,
-    find_common_name,
+    find_common_scenario_name,
     flatten_yaml,
-    group_by_scenario,
+    group_runs_by_scenario,
 )
 from fedsim.analysis.page.page import PageSection, page
-from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.paired import PairedDifference, adjust_p_values_by_holm, paired_difference, t_interval
 from fedsim.analysis.participation import compute_participation_grid
 from fedsim.analysis.per_client import (
-    build_client_panels,
+    build_client_score_plots,
     get_global_model_metric,
     is_metric_of_untrained_model,
     read_client_scores,
     sort_personal_metrics_first,
 )
 from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
-from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
+from fedsim.analysis.pictures.clusters import draw_client_clusters, read_cluster_assignments
 from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
 from fedsim.analysis.staleness import build_staleness_panels
-from fedsim.analysis.tables import TextTable, format_number, format_with_interval
+from fedsim.analysis.tables import TextTable, format_mean_with_interval, format_number
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, select_task_metrics
+from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_series
+from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_metric_curves
 from fedsim.system.terminal import escape_control_characters
 
 DEFAULT_METRICS = (
@@ -81,11 +86,11 @@ class Report:
     title: str
 
     @cached_property
-    def run_groups(self) -> list[RunGroup]:
+    def run_groups(self) -> list[SameScenarioRunGroup]:
         """The report's runs, grouped so that each group differs only in the seed, in the order in which they began."""
         ordered = sorted(self.rows, key=lambda row: row.started)
-        common = f"{find_common_name(row.name for row in self.rows)}: "
-        return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
+        common = f"{find_common_scenario_name(row.name for row in self.rows)}: "
+        return group_runs_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
 
     @cached_property
     def _metric_curves_by_run(self) -> dict[RunMetricKey, Series]:
@@ -96,7 +101,7 @@ class Report:
             for metric in wanted
             if not is_metric_of_untrained_model(metric, row.summary)
         ]
-        series = read_series(self.store, dict.fromkeys(pairs, -1))
+        series = read_metric_curves(self.store, dict.fromkeys(pairs, -1))
         # Without personal models, each client's model is the global one.
         fallbacks = {
             (run, metric): series[key]
@@ -111,7 +116,7 @@ class Report:
         task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
         return sort_personal_metrics_first([*DEFAULT_METRICS[:1], *task_metrics, *DEFAULT_METRICS[1:]])
 
-    def _get_scenario_curves_by_seed(self, group: RunGroup, metric: str) -> dict[int, Series]:
+    def _get_scenario_curves_by_seed(self, group: SameScenarioRunGroup, metric: str) -> dict[int, Series]:
         """Return a metric's (rounds, values) for each seed of one scenario in the report."""
         by_seed = {seed: self._metric_curves_by_run.get((run, metric)) for seed, run in group.run_id_by_seed.items()}
         return {seed: series for seed, series in by_seed.items() if series is not None}
@@ -124,7 +129,7 @@ class Report:
         )
 
     @cached_property
-    def budget_curves(self) -> list[BudgetCurves]:
+    def budget_curves(self) -> list[MetricByBudgetCurves]:
         """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
 
         The list is empty unless all runs in the report simulate time.
@@ -142,7 +147,7 @@ class Report:
         available = {metric for _, metric in self._metric_curves_by_run}
         return [(metric, get_display_name(metric)) for metric in self._candidate_metric_names if metric in available]
 
-    def compute_final_values(self, metric: str) -> list[dict[int, float]]:
+    def compute_final_metric_values(self, metric: str) -> list[dict[int, float]]:
         """Return each run's final value of a metric, as one {seed: value} dict for each scenario in the report.
 
         For a metric in `AVERAGED_METRICS`, the mean over all rounds replaces the last value.
@@ -161,9 +166,9 @@ class Report:
             return by_group
         return [item if group.successful_run_ids else {} for group, item in zip(self.run_groups, by_group, strict=True)]
 
-    def compute_differences(self, metric: str) -> dict[str, PairedDifference]:
+    def compute_differences_to_baseline(self, metric: str) -> dict[str, PairedDifference]:
         """Return each scenario's difference in a metric to the report's first scenario, paired over seeds."""
-        values = self.compute_final_values(metric)
+        values = self.compute_final_metric_values(metric)
         differences = {}
         for group, by_seed in list(zip(self.run_groups, values, strict=True))[1:]:
             seeds = sorted(by_seed.keys() & values[0].keys())
@@ -171,13 +176,13 @@ class Report:
         return differences
 
     @cached_property
-    def panels(self) -> list[Panel | ForestPlot]:
+    def panels(self) -> list[MetricSubplot | ForestPlot]:
         """The report's subplots: the curves of every metric, and the differences to the baseline in the main metric."""
-        subplots: list[Panel | ForestPlot] = []
+        subplots: list[MetricSubplot | ForestPlot] = []
         for metric, title in self.reported_metrics:
             curves: dict[str, ConfidenceBand] = {}
             for group in self.run_groups:
-                curve = compute_band(
+                curve = compute_confidence_band(
                     list(self._get_scenario_curves_by_seed(group, metric).values()),
                     max_points=400,
                     is_finished=bool(group.successful_run_ids),
@@ -186,11 +191,13 @@ class Report:
                 if len(curve.rounds):
                     curves[group.label] = curve
             if curves:
-                subplots.append(Panel(title, curves, metric))
+                subplots.append(MetricSubplot(title, curves, metric))
         if self.reported_metrics:
             metric, title = self.reported_metrics[0]
             rows = {
-                label: difference for label, difference in self.compute_differences(metric).items() if difference.count
+                label: difference
+                for label, difference in self.compute_differences_to_baseline(metric).items()
+                if difference.count
             }
             if rows:
                 subplots.insert(
@@ -201,19 +208,21 @@ class Report:
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.run_id_by_seed.values()) for g in self.run_groups}
         )
-        arranged = add_budget_panels(subplots, self.budget_curves, self._get_successful_run_curves, labels)
+        arranged = add_time_and_update_count_plots(
+            subplots, self.budget_curves, self._get_successful_run_curves, labels
+        )
         return [*arranged, *staleness, *self._build_client_cluster_plots(), *self._build_client_score_plots()]
 
-    def _build_client_score_plots(self) -> list[Panel]:
+    def _build_client_score_plots(self) -> list[MetricSubplot]:
         """Return plots of the clients' individual scores, from each run's latest per-client evaluation."""
         evaluations = {
             g.label: [read_client_scores(self.store, run) for run in g.run_id_by_seed.values()] for g in self.run_groups
         }
-        return build_client_panels(
+        return build_client_score_plots(
             {label: [evaluation[1] for evaluation in seeds if evaluation] for label, seeds in evaluations.items()}
         )
 
-    def _build_client_cluster_plots(self) -> list[Panel]:
+    def _build_client_cluster_plots(self) -> list[MetricSubplot]:
         """Return plots of each client cluster's metrics in clustered federated learning.
 
         Only the first seed is used, since cluster numbers vary by seed.
@@ -222,11 +231,13 @@ class Report:
         for group in self.run_groups:
             run = group.run_id_by_seed[min(group.run_id_by_seed)]
             names = [name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name]
-            for (_, name), series in read_series(self.store, {(run, name): -1 for name in sorted(names)}).items():
+            for (_, name), series in read_metric_curves(
+                self.store, {(run, name): -1 for name in sorted(names)}
+            ).items():
                 base, _, number = name.partition(".")
                 label = f"cluster {number}" if is_single else f"{group.label}, cluster {number}"
-                curves.setdefault(base, {})[label] = compute_band([series], max_points=400)
-        return [Panel(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
+                curves.setdefault(base, {})[label] = compute_confidence_band([series], max_points=400)
+        return [MetricSubplot(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
 
     @cached_property
     def settings_table(self) -> TextTable:
@@ -262,26 +273,31 @@ class Report:
             only = [
                 (title, f"{value:.4g}")
                 for metric, title in self.reported_metrics
-                for value in self.compute_final_values(metric)[0].values()
+                for value in self.compute_final_metric_values(metric)[0].values()
             ]
             return [TextTable("Results", ("", "last or mean value"), tuple(only))]
         per_metric = []
         for metric, title in self.reported_metrics:
-            values, differences = self.compute_final_values(metric), self.compute_differences(metric)
-            adjusted = adjust_by_holm([difference.p_value for difference in differences.values()])
+            values, differences = self.compute_final_metric_values(metric), self.compute_differences_to_baseline(metric)
+            adjusted = adjust_p_values_by_holm([difference.p_value for difference in differences.values()])
             rows = []
             for index, (group, by_seed) in enumerate(zip(self.run_groups, values, strict=True)):
                 difference = differences.get(group.label)
                 cells = ("baseline", "", "", "")
                 if difference is not None:
                     test = format_number(difference.p_value, ".2g"), format_number(adjusted[index - 1], ".2g")
-                    cells = (format_with_interval(difference), str(difference.count), *test)
+                    cells = (format_mean_with_interval(difference), str(difference.count), *test)
                 rows.append(
-                    (group.label, format_with_interval(t_interval(list(by_seed.values()))), str(len(by_seed)), *cells)
+                    (
+                        group.label,
+                        format_mean_with_interval(t_interval(list(by_seed.values()))),
+                        str(len(by_seed)),
+                        *cells,
+                    )
                 )
             period = "mean over rounds" if metric in AVERAGED_METRICS else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.run_groups[0].label}", "pairs", "p", "p (Holm)")
-            per_metric.append(TextTable(f"{title} ({period}{describe_direction(metric)})", header, tuple(rows)))
+            per_metric.append(TextTable(f"{title} ({period}{describe_better_direction(metric)})", header, tuple(rows)))
         return per_metric + [curves.tabulate_at_equal_budget(self.run_groups[0].label) for curves in self.budget_curves]
 
     @cached_property
@@ -296,7 +312,7 @@ class Report:
         return TextTable("Runs", header, tuple(rows))
 
     @cached_property
-    def versions_table(self) -> TextTable:
+    def software_versions_table(self) -> TextTable:
         """A table of the software versions, with the number of runs that used each version."""
         counts = Counter(item for row in self.rows for item in row.versions.items())
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
@@ -317,7 +333,7 @@ class Report:
             [("" if is_single else label, grid) for label, grid in grids[:MAX_HEAT_MAPS]], width
         )
 
-    def draw_clusters(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
+    def draw_client_clusters(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
         """Return a PNG that shows each client's cluster over the rounds of clustered federated learning.
 
         It shows the first seed of each scenario. The result is None if no run clusters its clients.
@@ -328,14 +344,14 @@ class Report:
             for label, run in runs.items()
             if (assignments := read_cluster_assignments(self.store, run)) is not None
         ]
-        return draw_clusters(drawn[:MAX_HEAT_MAPS], width) if drawn else None
+        return draw_client_clusters(drawn[:MAX_HEAT_MAPS], width) if drawn else None
 
     def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
         first, sections = self.run_groups[0], [PageSection.from_table(table) for table in self.tables]
         pictures = (
             ("Participation", "Clients by rounds; dark cells mark participation", self.draw_participation()),
-            ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_clusters()),
+            ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_client_clusters()),
         )
         for title, description, picture in pictures:
             if picture is not None:
@@ -346,7 +362,7 @@ class Report:
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
         sections += [
             PageSection.from_table(table, folded=True)
-            for table in (self.settings_table, self.provenance_table, self.versions_table)
+            for table in (self.settings_table, self.provenance_table, self.software_versions_table)
         ]
         sections.append(
             PageSection(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True)
@@ -364,7 +380,9 @@ class Report:
         pictures = [render_panels_png(escape_control_characters(self.title), self.panels)] if self.panels else []
         width = _read_png_width(pictures[0]) if pictures else TWO_PANEL_WIDTH
         others = [
-            picture for picture in (self.draw_participation(width), self.draw_clusters(width)) if picture is not None
+            picture
+            for picture in (self.draw_participation(width), self.draw_client_clusters(width))
+            if picture is not None
         ]
         right = [*self.tables, self.provenance_table] if width > TWO_PANEL_WIDTH else [self.provenance_table]
         left = [self.settings_table] if width > TWO_PANEL_WIDTH else [self.settings_table, *self.tables]
@@ -375,7 +393,9 @@ def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None)
     """Return a report on the given runs from the results database. The default title is their common name."""
     if not rows:
         raise ScenarioError("a report needs at least one run")
-    return Report(store, tuple(rows), title or find_common_name(row.name for row in rows) or f"{len(rows)} runs")
+    return Report(
+        store, tuple(rows), title or find_common_scenario_name(row.name for row in rows) or f"{len(rows)} runs"
+    )
 
 
 def _truncate_text(text: str, max_length: int = 48) -> str:

@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.bands import compute_band
-from fedsim.analysis.figures import Panel
+from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.figures import MetricSubplot
 
 STALENESS_KEY = "staleness"
 
 
-def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[Panel]:
+def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[MetricSubplot]:
     """Plot the cumulative distribution of the staleness of client updates, for each asynchronous strategy.
 
     Synchronous runs are omitted.
@@ -24,7 +24,9 @@ def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]])
         if percentiles:
             steps = np.unique(np.concatenate(percentiles))
             shares = [(steps, np.searchsorted(values[1:], steps, side="right") / 100) for values in percentiles]
-            curves[label] = compute_band(shares).clip_to_range(0.0, 1.0)
+            curves[label] = compute_confidence_band(shares).clip_to_range(0.0, 1.0)
     return (
-        [Panel("share of updates with at most this staleness", curves, "share", x_axis=STALENESS_KEY)] if curves else []
+        [MetricSubplot("share of updates with at most this staleness", curves, "share", x_axis=STALENESS_KEY)]
+        if curves
+        else []
     )

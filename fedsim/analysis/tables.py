@@ -36,7 +36,7 @@ class TextTable:
         return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
 
 
-def make_scrollable(html: str) -> str:
+def make_html_scrollable(html: str) -> str:
     """Wrap HTML so that wide tables scroll inside a notebook cell."""
     return f"<div style='overflow-x:auto'>{html}</div>"
 
@@ -46,10 +46,10 @@ def format_number(value: float, form: str) -> str:
     return f"{value:{form}}" if isfinite(value) else "–"
 
 
-def format_axis_value(value: Any) -> str:
+def format_hyperparameter_value(value: Any) -> str:
     """Format a hyperparameter value for a table or label. Each scalar in it is cut to 40 characters."""
     if isinstance(value, Mapping):
-        return " ".join(format_axis_value(inner) for inner in value.values())
+        return " ".join(format_hyperparameter_value(inner) for inner in value.values())
     text = f"{value:g}" if isinstance(value, float) else str(value)
     return text if len(text) <= 40 else f"{text[:37]}..."
 
@@ -60,10 +60,10 @@ def format_settings(values: Mapping[str, Any]) -> str:
     >>> format_settings({"client.lr": 0.1, "seed": 2})
     'client.lr=0.1, seed=2'
     """
-    return ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
+    return ", ".join(f"{key}={format_hyperparameter_value(value)}" for key, value in values.items())
 
 
-def describe_final_values(last: int, averaged: int) -> str:
+def build_final_values_caption(last: int, averaged: int) -> str:
     """Return the caption that says how final values were computed: from the last round, or as a mean.
 
     `last` is the requested number of evaluations to average, and `averaged` is the number actually used.
@@ -73,13 +73,13 @@ def describe_final_values(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def format_with_interval(interval: ConfidenceInterval) -> str:
+def format_mean_with_interval(interval: ConfidenceInterval) -> str:
     """Format a mean and its confidence interval as "mean ± half-width".
 
     >>> nan = float("nan")
-    >>> format_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
+    >>> format_mean_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
     '0.5 ± 0.1'
-    >>> format_with_interval(ConfidenceInterval(0.5, nan, nan, 1))
+    >>> format_mean_with_interval(ConfidenceInterval(0.5, nan, nan, 1))
     '0.5'
     """
     if not isfinite(interval.mean):
@@ -89,7 +89,7 @@ def format_with_interval(interval: ConfidenceInterval) -> str:
     )
 
 
-def format_difference(difference: PairedDifference, form: str = ".3g") -> str:
+def format_difference_with_interval(difference: PairedDifference, form: str = ".3g") -> str:
     """Format a mean difference and its confidence interval as "+mean [low, high]"."""
     if not isfinite(difference.mean):
         return "–"

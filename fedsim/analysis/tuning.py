@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.paired import t_interval
 from fedsim.analysis.tables import (
     TextTable,
-    describe_final_values,
-    format_axis_value,
+    build_final_values_caption,
+    format_hyperparameter_value,
+    format_mean_with_interval,
     format_settings,
-    format_with_interval,
 )
-from fedsim.metrics.registry import describe_direction, get_display_name, higher_is_better
+from fedsim.metrics.registry import describe_better_direction, get_display_name, higher_is_better
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -29,7 +29,7 @@ TUNING_FILE = "tuning.csv"
 
 
 @dataclass(frozen=True)
-class TuningResult:
+class TuningCandidateResult:
     """The result of one combination of hyperparameters for one method: a score per seed, NaN if the run failed."""
 
     label: str
@@ -43,7 +43,7 @@ class TuningResult:
 
 
 @dataclass(frozen=True)
-class Tuning:
+class GridSearchResults:
     """The results of the grid search that chose each method's hyperparameters before a comparison.
 
     Attributes
@@ -61,15 +61,15 @@ class Tuning:
     validation_fraction: float | None
     axes: Mapping[str, tuple[Any, ...]]
     seeds: tuple[int, ...]
-    grid_points: tuple[TuningResult, ...]
+    grid_points: tuple[TuningCandidateResult, ...]
     skip_reasons: Mapping[tuple[str, str], str] = field(default_factory=dict)
     last: int = 1
     num_averaged: int = 1
 
     @cached_property
-    def best_by_method(self) -> dict[str, TuningResult]:
+    def best_settings_by_method(self) -> dict[str, TuningCandidateResult]:
         """The best combination of hyperparameters for each tuned method, by the method's label."""
-        best: dict[str, TuningResult] = {}
+        best: dict[str, TuningCandidateResult] = {}
         for point in self.grid_points:
             if point.label not in best or self._compute_ranking_score(point) > self._compute_ranking_score(
                 best[point.label]
@@ -77,11 +77,11 @@ class Tuning:
                 best[point.label] = point
         return best
 
-    def _compute_ranking_score(self, point: TuningResult) -> float:
+    def _compute_ranking_score(self, point: TuningCandidateResult) -> float:
         mean = sum(point.results) / len(point.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
-    def find_keys_at_grid_edge(self, point: TuningResult) -> tuple[str, ...]:
+    def find_hyperparameters_at_grid_edge(self, point: TuningCandidateResult) -> tuple[str, ...]:
         """Return the hyperparameters for which a grid-search result (`point`) has the smallest or largest value tried.
 
         A better value of such a hyperparameter may lie outside the grid.
@@ -94,20 +94,20 @@ class Tuning:
             and value in (min(self.axes[key]), max(self.axes[key]))
         )
 
-    def describe_point(self, point: TuningResult) -> str:
+    def describe_candidate_selection(self, point: TuningCandidateResult) -> str:
         """Return a table note that says whether grid search picked a hyperparameter combination.
 
         The note also says if the combination has the smallest or largest value tried for a hyperparameter.
         """
-        if self.best_by_method[point.label] is not point:
+        if self.best_settings_by_method[point.label] is not point:
             return ""
         if self._compute_ranking_score(point) == float("-inf"):
             return "picked, although every setting had an unfinished run"
-        edges = self.find_keys_at_grid_edge(point)
+        edges = self.find_hyperparameters_at_grid_edge(point)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
-    def criterion_text(self) -> str:
+    def selection_metric_text(self) -> str:
         """Text that names the metric by which hyperparameters were chosen, and the data on which it was measured."""
         on = (
             "the objective itself"
@@ -120,8 +120,8 @@ class Tuning:
     def summary_lines(self) -> list[str]:
         """Lines of text that give the hyperparameters picked for each method, and the keys that were not tuned."""
         lines = []
-        for label, point in self.best_by_method.items():
-            remark = self.describe_point(point).removeprefix("picked").lstrip(";, ")
+        for label, point in self.best_settings_by_method.items():
+            remark = self.describe_candidate_selection(point).removeprefix("picked").lstrip(";, ")
             lines.append(f"picked for {label}: {point.settings_text}" + (f" ({remark})" if remark else ""))
         return [
             *lines,
@@ -134,18 +134,18 @@ class Tuning:
         rows = [
             (
                 point.label,
-                *(format_axis_value(point.values[key]) if key in point.values else "" for key in keys),
-                format_with_interval(t_interval(list(point.results)))
+                *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
+                format_mean_with_interval(t_interval(list(point.results)))
                 if self._compute_ranking_score(point) > float("-inf")
                 else "–",
-                self.describe_point(point),
+                self.describe_candidate_selection(point),
             )
             for point in self.grid_points
         ]
-        others = dict.fromkeys(label for label, _ in self.skip_reasons if label not in self.best_by_method)
+        others = dict.fromkeys(label for label, _ in self.skip_reasons if label not in self.best_settings_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
-        end, seeds = describe_final_values(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
-        title = f"tuning: {self.criterion_text} ({end}{describe_direction(self.metric)}; seeds {seeds})"
+        end, seeds = build_final_values_caption(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
+        title = f"tuning: {self.selection_metric_text} ({end}{describe_better_direction(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 
     @property
@@ -160,8 +160,9 @@ class Tuning:
                 "seed": seed,
                 "metric": self.metric,
                 "value": value,
-                "picked": self.best_by_method[point.label] is point,
-                "edge": self.best_by_method[point.label] is point and bool(self.find_keys_at_grid_edge(point)),
+                "picked": self.best_settings_by_method[point.label] is point,
+                "edge": self.best_settings_by_method[point.label] is point
+                and bool(self.find_hyperparameters_at_grid_edge(point)),
             }
             for point in self.grid_points
             for seed, value in zip(self.seeds, point.results, strict=True)
@@ -174,8 +175,8 @@ class Tuning:
                 "label": point.label,
                 "values": dict(point.values),
                 "results": point.results,
-                "picked": self.best_by_method[point.label] is point,
-                "edges": self.find_keys_at_grid_edge(point),
+                "picked": self.best_settings_by_method[point.label] is point,
+                "edges": self.find_hyperparameters_at_grid_edge(point),
             }
             for point in self.grid_points
         ]

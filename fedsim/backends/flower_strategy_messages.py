@@ -20,7 +20,7 @@ PROXIMAL_MU = "proximal-mu"
 """The config key under which FedProx sends its mu to the clients."""
 
 
-def to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
+def params_to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
     """Return a flat parameter vector as one Flower array per tensor."""
     return arrays.build_array_record(**layout.split_into_views(params))
 
@@ -39,7 +39,7 @@ class TrainInstruction:
     clipping_norm: float | None = None
 
 
-def decode_instruction(content: RecordDict, layout: Layout) -> TrainInstruction:
+def decode_train_instruction(content: RecordDict, layout: Layout) -> TrainInstruction:
     """Decode the model and the settings from the training message of a built-in Flower strategy."""
     (model,) = (record for name, record in content.array_records.items() if name != BUFFERS)
     (config,) = content.config_records.values()
@@ -71,12 +71,12 @@ def encode_train_reply(
         is_zero = not np.any(delta)  # Flower's function would divide by a norm of zero.
         clipped = not is_zero and compute_adaptive_clip_model_update(trained, [start], instruction.clipping_norm)
         metrics[KEY_NORM_BIT] = int(clipped)
-    content = RecordDict({ARRAYS: to_named_arrays(layout, trained[0]), METRICS: MetricRecord(metrics)})
+    content = RecordDict({ARRAYS: params_to_named_arrays(layout, trained[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
         content[BUFFERS] = arrays.build_array_record(**{BUFFERS: buffers})
     return content
 
 
-def encode_failure(failure: Failure) -> RecordDict:
+def encode_client_failure(failure: Failure) -> RecordDict:
     """Encode the reply of a client that failed. fedsim removes such replies before Flower's strategy aggregates."""
-    return records.encode_action("failed", asdict(failure))
+    return records.encode_node_command("failed", asdict(failure))

@@ -16,14 +16,14 @@ from flwr.app import RecordDict
 
 from fedsim.backends import pickling
 from fedsim.backends.host import HostSettings, PublishedModels
-from fedsim.backends.records import decode_action, encode_action
+from fedsim.backends.records import decode_node_command, encode_node_command
 from fedsim.clients import numerics
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData
-from fedsim.strategies.peers.mixing import MixingRows
-from fedsim.system.remote_folder import call_node_method
+from fedsim.strategies.peers.mixing import SparseMixingMatrix
+from fedsim.system.remote_folder import call_node_with_remote_checkpoint
 
 
 class GossipHost:
@@ -72,7 +72,7 @@ class GossipHost:
     def _handle_message(
         self, node: GossipNode, content: RecordDict, received: PublishedModels
     ) -> tuple[RecordDict, Any]:
-        action, request, arrays = decode_action(content)
+        action, request, arrays = decode_node_command(content)
         values: dict[str, Any] = {}
         vectors: Mapping[str, np.ndarray[Any, Any]] = {}
         publication: Any = None
@@ -81,17 +81,21 @@ class GossipHost:
                 values, clients, publication = node.train(request["round"], arrays["clients"])
                 vectors = {"clients": clients}
             case "merge":
-                rows = MixingRows(**{field.name: arrays[field.name] for field in fields(MixingRows)})
+                rows = SparseMixingMatrix(**{field.name: arrays[field.name] for field in fields(SparseMixingMatrix)})
                 values = node.merge(request["round"], rows, (arrays["kept"], arrays["uses"]), received)
             case "total":
                 publication = node.sum_models()
             case "judge":
                 values, vectors = node.evaluate_models(arrays["clients"], received)
-        return encode_action(action, {"node": node.index, **values}, **vectors), publication
+        return encode_node_command(action, {"node": node.index, **values}, **vectors), publication
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on this process's gossip nodes, and return the results by node.
 
         `arguments` maps each node to its arguments. Nodes without an entry are skipped.
         """
-        return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}
+        return {
+            i: call_node_with_remote_checkpoint(node, method, arguments[i])
+            for i, node in self.nodes.items()
+            if i in arguments
+        }

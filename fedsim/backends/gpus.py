@@ -30,18 +30,18 @@ class GpuPlacement:
     idle_gpus: int
 
 
-def count_fitting_hosts(
+def count_hosts_that_fit_gpus(
     machines: Sequence[MachineResources], gpus_per_host: float, resources: Mapping[str, float] | None = None
 ) -> int:
     """Return how many hosts (worker processes) fit on the given machines if each needs `gpus_per_host` GPUs.
 
     A host cannot span two machines, and a fraction of a GPU cannot span two GPUs.
 
-    >>> count_fitting_hosts([{"GPU": 2}], 0.6)
+    >>> count_hosts_that_fit_gpus([{"GPU": 2}], 0.6)
     2
-    >>> count_fitting_hosts([{"GPU": 3}, {"GPU": 3}], 2)
+    >>> count_hosts_that_fit_gpus([{"GPU": 3}, {"GPU": 3}], 2)
     2
-    >>> count_fitting_hosts([{"GPU": 4, "CPU": 2}], 1)
+    >>> count_hosts_that_fit_gpus([{"GPU": 4, "CPU": 2}], 1)
     2
     """
     total = 0
@@ -56,7 +56,7 @@ def count_fitting_hosts(
     return total
 
 
-def place_hosts(
+def place_hosts_on_gpus(
     machines: Sequence[MachineResources],
     nodes: int,
     hosts: int | None = None,
@@ -81,11 +81,11 @@ def place_hosts(
 
     Examples
     --------
-    >>> place_hosts([{"GPU": 1}], nodes=4, gpus_per_host=1)
+    >>> place_hosts_on_gpus([{"GPU": 1}], nodes=4, gpus_per_host=1)
     GpuPlacement(hosts=1, reserved_gpus=1, memory_fraction=1.0, idle_gpus=0)
-    >>> place_hosts([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
+    >>> place_hosts_on_gpus([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
     GpuPlacement(hosts=2, reserved_gpus=1.0, memory_fraction=0.5, idle_gpus=0)
-    >>> place_hosts([{"GPU": 8}], nodes=4)
+    >>> place_hosts_on_gpus([{"GPU": 8}], nodes=4)
     GpuPlacement(hosts=4, reserved_gpus=1.0, memory_fraction=1.0, idle_gpus=4)
     """
     if hosts is None:
@@ -93,8 +93,8 @@ def place_hosts(
         hosts = max(
             1,
             min(
-                count_fitting_hosts(machines, host_gpus, resources),
-                count_fitting_hosts(machines, host_gpus) - class_hosts,
+                count_hosts_that_fit_gpus(machines, host_gpus, resources),
+                count_hosts_that_fit_gpus(machines, host_gpus) - class_hosts,
             ),
         )
     hosts = min(hosts, nodes)
@@ -104,8 +104,8 @@ def place_hosts(
         for sharing in range(1, total + 1):
             fraction = floor(10_000 / sharing) / 10_000  # Ray counts in units of 0.0001
             if (
-                count_fitting_hosts(machines, fraction) >= total
-                and count_fitting_hosts(machines, fraction, resources) >= hosts
+                count_hosts_that_fit_gpus(machines, fraction) >= total
+                and count_hosts_that_fit_gpus(machines, fraction, resources) >= hosts
             ):
                 break
         reserved = max(gpus_per_host, fraction)

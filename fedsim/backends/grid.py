@@ -56,7 +56,7 @@ class CollectedReplies:
     seconds: float | None = None
 
 
-def cast_to_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
+def cast_replies_to_flower_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
     """Cast the nodes' replies to Flower `Message` objects for the type checker, without changing them.
 
     Use this when the requests were Flower messages.
@@ -64,7 +64,7 @@ def cast_to_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
     return cast(Iterable[Message], replies)
 
 
-class FixedGrid(Grid):
+class FixedNodeSetGrid(Grid):
     """A Flower `Grid` with `num_nodes` simulated nodes that are always connected and have consecutive ids."""
 
     _run_id: ClassVar[int] = 1
@@ -101,7 +101,7 @@ class FixedGrid(Grid):
         return message.metadata.dst_node_id - FIRST_NODE_ID
 
 
-class NodeGrid(FixedGrid):
+class NodeGrid(FixedNodeSetGrid):
     """The base class of backends: it sends tasks to the nodes (groups of clients) and returns their replies in order.
 
     A grid can also call the nodes' methods directly, for example to save the clients' stored updates. The callback
@@ -127,13 +127,13 @@ class NodeGrid(FixedGrid):
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def send_work(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
         """Send a round's training tasks to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
         return PendingTasks(list(self.push_messages(work)))
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
+        """Wait for the replies to the tasks from `send_training_tasks`, and return them with each worker's training time."""
         replies = self._collect_replies(sent.ids)
         return CollectedReplies(replies, dict(self.host_seconds) if replies else {})
 
@@ -183,7 +183,7 @@ class NodeGrid(FixedGrid):
     def describe(self) -> dict[str, Any]:
         """Return the backend's name and settings, as written under `engine` in summary.json."""
 
-    def describe_placement(self) -> dict[str, Any]:
+    def describe_backend_and_device(self) -> dict[str, Any]:
         """Describe where the run trains: the backend, the device and, for `engine.kind: auto`, why it was chosen."""
         return {
             **self.describe(),
@@ -213,7 +213,7 @@ class NodeGrid(FixedGrid):
         """
         return []
 
-    def check_state_intact(self, method: str) -> None:
+    def check_client_state_not_lost(self, method: str) -> None:
         """Raise HostLostError if a worker process died and the state of its clients has not been restored yet.
 
         This keeps a checkpoint from being saved with incomplete state. `method` is the node method that is about to be
@@ -225,7 +225,7 @@ class NodeGrid(FixedGrid):
                 "has not been restored from a checkpoint yet"
             )
 
-    def recompute_memory_sum(self, weights: Vector, name: str = DELTA) -> Vector:
+    def recompute_stored_update_sum(self, weights: Vector, name: str = DELTA) -> Vector:
         """Recompute the weighted sum of all clients' stored updates, to check the server's running sum.
 
         `name` selects which of a client's stored vectors is summed. The nodes' partial sums are added in node order.

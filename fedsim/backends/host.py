@@ -18,16 +18,16 @@ import numpy as np
 from fedsim.clients import numerics
 from fedsim.clients.buffered import BufferedNode
 from fedsim.clients.client_evaluation import LAST_SEEN
-from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
 from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, ValidatingTrainer
+from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import LaneBatcher
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import Node, collect_lanes, finish_tasks
+from fedsim.clients.node import Node, collect_lanes_of_tasks, finish_training_tasks
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.storage_formats import MemoryType
@@ -36,7 +36,7 @@ from fedsim.clients.uplink import UplinkSettings
 from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
 from fedsim.core.sums import DELTA
 from fedsim.models.lora import find_lora
-from fedsim.system.remote_folder import call_node_method
+from fedsim.system.remote_folder import call_node_with_remote_checkpoint
 from fedsim.task import LearningTask
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class Host:
             index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
-                self.create_memories(index) | self._create_last_local_model_storage(index),
+                self.create_client_memories(index) | self._create_last_local_model_storage(index),
                 plan.faults,
                 plan.work.timeout_s,
                 hooks=plan.client_hooks,
@@ -143,14 +143,16 @@ class Host:
             return self.trainer
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL_STATE}.rows"
         # States are always float32: rounding a model in every round would change what the client learns.
-        return self.trainer.with_memory(Memory(self.trainer.personal_state_size, path=path, device=self.device))
+        return self.trainer.with_personal_state_store(
+            Memory(self.trainer.personal_state_size, path=path, device=self.device)
+        )
 
     def _create_last_local_model_storage(self, node: int) -> dict[str, Memory]:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
         size = self.trainer.layout.total_size
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
-    def create_memories(self, node: int) -> dict[str, Memory]:
+    def create_client_memories(self, node: int) -> dict[str, Memory]:
         """Create empty storage for the vectors that a node's clients keep between rounds, such as their last updates.
 
         Return one `Memory` for each vector name.
@@ -171,7 +173,7 @@ class Host:
         # Imported here, because worker processes that get only tasks never need to load Flower.
         from fedsim.backends import records
 
-        if not records.is_task(content):
+        if not records.is_training_task(content):
             return self._handle_flower_instruction(node, content)
         return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
 
@@ -184,16 +186,16 @@ class Host:
         from fedsim.backends.flower.app_training import ClientAppTraining
 
         layout = self.trainer.layout
-        instruction = flower_strategy_messages.decode_instruction(content, layout)
+        instruction = flower_strategy_messages.decode_train_instruction(content, layout)
         states = self.nodes[client].states
-        custom_inputs = None if states is None else CustomWorkInputs(states.begin_round(instruction.round))
+        custom_inputs = None if states is None else CustomTrainingInputs(states.begin_round(instruction.round))
         trainer, limit = self._get_trainer(instruction.proximal_mu), self.plan.work.timeout_s
         personal = self.nodes[client].memories.get(PERSONAL_STATE)
         if personal is not None and isinstance(trainer, PersonalTrainer):
             personal.begin_round(instruction.round)
-            trainer = trainer.with_memory(personal)
-        params = self.device.move_array_cached("model", instruction.params)
-        delivery = ValidatingTrainer(
+            trainer = trainer.with_personal_state_store(personal)
+        params = self.device.move_array_or_reuse_copy("model", instruction.params)
+        delivery = UpdateValidatingTrainer(
             trainer,
             self.plan.faults,
             params,
@@ -205,7 +207,7 @@ class Host:
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
         if failures:
-            return flower_strategy_messages.encode_failure(failures[0])
+            return flower_strategy_messages.encode_client_failure(failures[0])
         (lane,) = delivered  # One lane with one client; its deltas are (1, d).
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
@@ -257,7 +259,7 @@ class Host:
         from fedsim.backends import pickling, records
 
         pickling.register_record_picklers()
-        if not all(records.is_task(content) for _, content in calls):
+        if not all(records.is_training_task(content) for _, content in calls):
             return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
         replies = self._train_tasks([(node, records.decode_task(content)) for node, content in calls])
         return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
@@ -265,11 +267,15 @@ class Host:
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         started = [self.nodes[node].begin_task(task) for node, task in tasks]
         # Train the lanes of all nodes in one pass; each node then sums its own results.
-        return list(finish_tasks(started, self.lane_batcher.train(collect_lanes(started))))
+        return list(finish_training_tasks(started, self.lane_batcher.train(collect_lanes_of_tasks(started))))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on this process's nodes (groups of clients), and return the results by node.
 
         `arguments` maps each node to its arguments. Nodes without an entry are skipped.
         """
-        return {i: call_node_method(node, method, arguments[i]) for i, node in self.nodes.items() if i in arguments}
+        return {
+            i: call_node_with_remote_checkpoint(node, method, arguments[i])
+            for i, node in self.nodes.items()
+            if i in arguments
+        }

@@ -24,10 +24,10 @@ def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> H
     CapacityError : the plan needs a GPU, and CUDA is not usable in this process or the model does not fit.
     """
     if plan.device == "cpu":
-        with gpu.hiding_gpus_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
+        with gpu.hide_gpus_if_device_is_cpu(plan.device):  # a Flower app may choose its device when it is imported
             return _instantiate_host(plan, data, nodes)
     gpu.require_cuda()
-    with gpu.explaining_gpu_errors("while loading the model and the data"):
+    with gpu.translate_gpu_errors("while loading the model and the data"):
         numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
         lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * plan.gpu_share)

@@ -56,7 +56,7 @@ class HostJob:
 
         A task is given as its item of `calls`. Messages of Flower's built-in strategies are skipped.
         """
-        return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_task(call[1])]
+        return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_training_task(call[1])]
 
 
 class HostBackend(Protocol):
@@ -81,7 +81,7 @@ class HostBackend(Protocol):
         ClusterLostError : the host failed with an unexpected error.
         """
 
-    def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
+    def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
         """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
 
     def replace(self, host: int) -> None:
@@ -113,12 +113,12 @@ def suggest_memory_savings(plan: HostSettings, hosts: int) -> str:
     return f"to use less memory, lower {', '.join(parts)}"
 
 
-def assign_nodes(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
+def assign_nodes_to_hosts(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
     """Assign nodes (groups of clients) to hosts (worker processes) so that the hosts' loads are balanced.
 
     The nodes are taken in descending order of predicted cost. Each goes to the host with the lowest load so far.
 
-    >>> assign_nodes({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
+    >>> assign_nodes_to_hosts({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
     [[0], [1, 2, 3]]
     """
     load = [0.0] * hosts
@@ -131,7 +131,7 @@ def assign_nodes(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
     return [sorted(nodes) for nodes in assigned]
 
 
-class HostedGrid(NodeGrid):
+class WorkerPoolGrid(NodeGrid):
     """A backend that trains the nodes (groups of clients) in hosts (worker processes), and replaces hosts that fail.
 
     Parameters
@@ -169,7 +169,7 @@ class HostedGrid(NodeGrid):
         shared = HostGroup(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
         self._classes = [shared, *classes]
         assigned = [
-            assign_nodes({node: costs[node] for node in host_class.nodes}, host_class.hosts)
+            assign_nodes_to_hosts({node: costs[node] for node in host_class.nodes}, host_class.hosts)
             for host_class in self._classes
         ]
         self._class_of = [host_class for host_class in self._classes for _ in range(host_class.hosts)]
@@ -184,7 +184,7 @@ class HostedGrid(NodeGrid):
         self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
 
     @property
-    def required_nodes_by_host(self) -> list[list[int]]:
+    def assignable_nodes_by_host(self) -> list[list[int]]:
         """For each worker process, the nodes (groups of clients) that it may be asked to train."""
         return (
             self.nodes_by_host if self.predict is None else [sorted(host_class.nodes) for host_class in self._class_of]
@@ -196,7 +196,7 @@ class HostedGrid(NodeGrid):
         return [host_class.resources for host_class in self._class_of]
 
     @abstractmethod
-    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
+    def build_host_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
         """Group a round's training requests into one job for each worker process.
 
         `shares` maps each worker's number to the round number and the worker's requests. The requests map a unique
@@ -229,18 +229,18 @@ class HostedGrid(NodeGrid):
     def submit_messages(self, batch: dict[str, Message]) -> None:
         """Send each worker process the Flower messages for its nodes, in one call."""
         rounds = [int(message.metadata.group_id or 0) for message in batch.values()]  # a message's group is its round
-        self.assign_and_dispatch(
+        self.assign_hosts_and_send_requests(
             max(rounds, default=0),
             {key: (self.get_destination_node(message), message.content) for key, message in batch.items()},
         )
 
-    def assign_and_dispatch(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
+    def assign_hosts_and_send_requests(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Choose a worker process for each of a round's training requests, and send the requests.
 
         `work` maps a unique request id to the destination node (group of clients) and its training task or Flower
         message. The replies are returned later under the same ids.
         """
-        host_of = self.choose_hosts(work.values())
+        host_of = self.choose_host_for_each_node(work.values())
         self.dispatch_to_hosts(round, {key: (host_of[node], node, request) for key, (node, request) in work.items()})
 
     def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
@@ -252,12 +252,14 @@ class HostedGrid(NodeGrid):
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, request) in work.items():
             shares.setdefault(host, {})[key] = (node, request)
-        self._jobs.update({job.host: job for job in self.build_jobs({h: (round, shares[h]) for h in sorted(shares)})})
+        self._jobs.update(
+            {job.host: job for job in self.build_host_jobs({h: (round, shares[h]) for h in sorted(shares)})}
+        )
         for job in self._jobs.values():
             self._mark_crashing_clients(job)
         self.send_jobs([*self._jobs.values()])
 
-    def choose_hosts(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
+    def choose_host_for_each_node(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
         """Choose the worker process that trains each node (group of clients) in this round.
 
         The assignment is either fixed for the whole run, or made in each round to balance the load.
@@ -269,7 +271,10 @@ class HostedGrid(NodeGrid):
         first = 0
         for host_class in self._classes:
             assigned = enumerate(
-                assign_nodes({node: costs[node] for node in host_class.nodes if node in costs}, host_class.hosts), first
+                assign_nodes_to_hosts(
+                    {node: costs[node] for node in host_class.nodes if node in costs}, host_class.hosts
+                ),
+                first,
             )
             host_of |= {node: host for host, nodes in assigned for node in nodes}
             first += host_class.hosts
@@ -400,7 +405,7 @@ class HostedGrid(NodeGrid):
 
         If a worker without client state is lost, it is replaced and the call is retried.
         """
-        self.check_state_intact(method)
+        self.check_client_state_not_lost(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_by_host]
         # Start all calls before waiting for the first.
         calls = [self.hosts.call(host, "call_nodes", method, share) for host, share in enumerate(shares)]
@@ -408,7 +413,7 @@ class HostedGrid(NodeGrid):
         for host, reference in enumerate(calls):
             for attempt in range(1, MAX_ATTEMPTS + 1):
                 try:
-                    results.update(self.hosts.wait_and_copy(reference, host, method))
+                    results.update(self.hosts.wait_for_result_copy(reference, host, method))
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
@@ -445,7 +450,7 @@ class HostedGrid(NodeGrid):
             return "cpu"
         calls = [self.hosts.call(host, "get_gpu_name") for host in range(len(self.nodes_by_host))]
         return ", ".join(
-            sorted({self.hosts.wait_and_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
+            sorted({self.hosts.wait_for_result_copy(call, host, "name its GPU") for host, call in enumerate(calls)})
         )
 
     def close(self) -> None:

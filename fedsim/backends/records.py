@@ -15,8 +15,8 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from fedsim.backends import arrays
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
-from fedsim.core.messages import BufferedWork, JobAssignment
-from fedsim.core.sums import restore_request
+from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
+from fedsim.core.sums import deserialize_sum_request
 
 MODEL = "model"
 TASK = "task"
@@ -49,7 +49,7 @@ def build_model_versions_record(task: Task) -> ArrayRecord:
     return arrays.build_array_record(**{PARAMS: task.params, **versions})
 
 
-def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> BufferedWork:
+def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> AsyncTrainingJobs:
     orders = {
         version: ClientInstructions(
             {name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate
@@ -57,8 +57,8 @@ def _decode_async_training_work(header: Mapping[str, Any], model: Any) -> Buffer
         for version, names, pull, rate in header["orders"]
     }
     models = {version: model[f"{VERSION}{version}"].numpy() for version in header["versions"]}
-    arrivals, ahead = (tuple(map(JobAssignment._make, header[key])) for key in ("arrivals", "ahead"))
-    return BufferedWork(arrivals, ahead, models, orders)
+    arrivals, ahead = (tuple(map(ClientTrainingJob._make, header[key])) for key in ("arrivals", "ahead"))
+    return AsyncTrainingJobs(arrivals, ahead, models, orders)
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
@@ -100,7 +100,7 @@ def encode_task(task: Task, model: Any) -> RecordDict:
     return RecordDict({MODEL: model, TASK: ConfigRecord({HEADER: json.dumps(header), RAW: raw})})
 
 
-def is_task(request: Task | RecordDict) -> bool:
+def is_training_task(request: Task | RecordDict) -> bool:
     """Return whether a request is a fedsim training task, as opposed to a message from a built-in Flower strategy.
 
     The task may be a `Task` object or may be encoded as Flower records.
@@ -124,7 +124,7 @@ def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple
 
     `failures` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
     """
-    if not is_task(request):
+    if not is_training_task(request):
         return request
     failed = [(client, *failures[client]) for client in read_task_clients(request).tolist() if client in failures]
     if isinstance(request, Task):
@@ -140,7 +140,7 @@ def decode_task(content: RecordDict) -> Task:
     header, block = _read_task_header_and_arrays(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
-    sums = {name: restore_request(options, columns) for name, *options in header["sums"]}
+    sums = {name: deserialize_sum_request(options, columns) for name, *options in header["sums"]}
     order = NO_INSTRUCTIONS
     if "order" in header:
         shared = {name.removeprefix(SHARED): array.numpy() for name, array in model.items() if name.startswith(SHARED)}
@@ -221,12 +221,12 @@ def _read_task_header_and_arrays(content: RecordDict) -> tuple[dict[str, Any], l
 ACTION_RECORD = "peer"
 
 
-def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
+def encode_node_command(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
     """Encode a command from the server to a node (group of clients), or the node's reply, as a Flower record.
 
     `action` is the name, `fields` holds JSON values, and `arrays` holds one-dimensional arrays.
 
-    >>> decode_action(encode_action("merge", {"round": 3}, clients=np.array([1, 2])))
+    >>> decode_node_command(encode_node_command("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})
     """
     config: dict[str, Any] = {"action": action, "told": json.dumps(fields)}
@@ -235,10 +235,10 @@ def encode_action(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArr
     return RecordDict({ACTION_RECORD: ConfigRecord(config)})
 
 
-def decode_action(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
+def decode_node_command(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
     """Decode a command from the server to a node, or the node's reply, from a Flower record.
 
-    Return the command's name, its JSON values and its arrays. This is the inverse of `encode_action`.
+    Return the command's name, its JSON values and its arrays. This is the inverse of `encode_node_command`.
     """
     config = content.config_records[ACTION_RECORD]
     arrays = {}
@@ -250,20 +250,20 @@ def decode_action(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, n
     return str(config["action"]), json.loads(str(config["told"])), arrays
 
 
-def encode_call_values(action: str, values: Sequence[Any]) -> RecordDict:
+def encode_remote_call_values(action: str, values: Sequence[Any]) -> RecordDict:
     """Encode the arguments or results of a remote call as a Flower record. Each is an array or a JSON value.
 
-    >>> decode_call_values(encode_call_values("read", [3, np.array([[1, 2]])]))
+    >>> decode_remote_call_values(encode_remote_call_values("read", [3, np.array([[1, 2]])]))
     [3, array([[1, 2]])]
     """
     arrays = {str(index): value for index, value in enumerate(values) if isinstance(value, np.ndarray)}
     plain = [value.shape if isinstance(value, np.ndarray) else value for value in values]
-    return encode_action(action, {"values": plain}, **arrays)
+    return encode_node_command(action, {"values": plain}, **arrays)
 
 
-def decode_call_values(content: RecordDict) -> list[Any]:
-    """Return the arguments or results of a remote call from a Flower record that `encode_call_values` produced."""
-    _, fields, arrays = decode_action(content)
+def decode_remote_call_values(content: RecordDict) -> list[Any]:
+    """Return the arguments or results of a remote call from a Flower record that `encode_remote_call_values` produced."""
+    _, fields, arrays = decode_node_command(content)
     values = enumerate(fields["values"])
     return [arrays[str(index)].reshape(value) if str(index) in arrays else value for index, value in values]
 

@@ -11,7 +11,7 @@ from flwr.app import Message, RecordDict
 from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
 from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
-from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
+from fedsim.clients.node import PreparedTrainingTask, collect_lanes_of_tasks, finish_training_tasks
 from fedsim.core import ClientData
 
 
@@ -28,11 +28,11 @@ class SerialGrid(NodeGrid):
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
         self._published: PublishedModels = {}
 
-    def send_work(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
         """Store a round's training tasks. The clients train only when `collect` is called."""
-        return PendingTasks(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
+        return PendingTasks(tasks=work) if isinstance(work, Mapping) else super().send_training_tasks(work)
 
-    def begin_tasks(self, sent: PendingTasks) -> list[StartedTask]:
+    def prepare_tasks_for_batching(self, sent: PendingTasks) -> list[PreparedTrainingTask]:
         """Prepare a round's pending training tasks, without training their clients yet.
 
         This lets the caller train the clients of several runs together in one batch.
@@ -40,12 +40,12 @@ class SerialGrid(NodeGrid):
         return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Train the clients of the tasks from `send_work`, and return the replies with the training time."""
+        """Train the clients of the tasks from `send_training_tasks`, and return the replies with the training time."""
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
-        started = self.begin_tasks(sent)
-        replies = list(finish_tasks(started, self.host.lane_batcher.train(collect_lanes(started))))
+        started = self.prepare_tasks_for_batching(sent)
+        replies = list(finish_training_tasks(started, self.host.lane_batcher.train(collect_lanes_of_tasks(started))))
         return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit_messages(self, batch: dict[str, Message]) -> None:

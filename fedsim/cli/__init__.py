@@ -20,7 +20,7 @@ from fedsim.cli import completion
 from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import CapacityError, DiskError, FedsimError
 from fedsim.system.signals import Stopped, get_stop_signals
-from fedsim.system.terminal import EscapingStream
+from fedsim.system.terminal import ControlCharacterEscapingStream
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "new": ("fedsim.cli.scenario.new:new", "Create a commented scenario file to start from."),
@@ -100,8 +100,8 @@ def main(args: Sequence[str] | None = None) -> int:
     """
     _replace_unencodable_characters()
     with (
-        redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))),
-        redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))),
+        redirect_stdout(cast(TextIO, ControlCharacterEscapingStream(sys.stdout))),
+        redirect_stderr(cast(TextIO, ControlCharacterEscapingStream(sys.stderr))),
     ):
         return _run_command(args)
 

@@ -58,10 +58,10 @@ def create_console() -> Console:
     return console if console.is_terminal else Console(highlight=False, width=10_000)
 
 
-def collect_overrides(settings: list[str] | None, device: Device | None) -> list[str]:
+def collect_scenario_overrides(settings: list[str] | None, device: Device | None) -> list[str]:
     """Return the `--set` overrides, followed by `engine.device=...` if `--device` was given.
 
-    >>> collect_overrides(["rounds=5"], Device.cuda)
+    >>> collect_scenario_overrides(["rounds=5"], Device.cuda)
     ['rounds=5', 'engine.device=cuda']
     """
     return [*(settings or []), *([] if device is None else [f"engine.device={device}"])]

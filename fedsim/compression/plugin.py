@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.core.codec import Codec, Row
 from fedsim.plugins.errors import PluginError, wrap_user_method
-from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_plugin_subclass
 from fedsim.plugins.reference import PluginRef
 
 GUARDED_METHODS = (
@@ -24,7 +24,7 @@ GUARDED_METHODS = (
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's codec class and return its config class for `uplink:`."""
-    cls = check_subclass(extension_point, plugin_ref, Codec, "a codec must define compress and count_bytes")
+    cls = check_plugin_subclass(extension_point, plugin_ref, Codec, "a codec must define compress and count_bytes")
     compress = wrap_user_method(cls.compress, str(plugin_ref.text))
 
     @wraps(cls.compress)

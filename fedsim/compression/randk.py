@@ -8,7 +8,14 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, check_k_fits_length, count_kept_entries
+from fedsim.core.codec import (
+    INDEX_BYTES,
+    VALUE_BYTES,
+    Codec,
+    Row,
+    check_top_k_fits_vector,
+    count_entries_after_sparsifying,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +37,7 @@ class RandK(Codec):
 
         The kept entries are multiplied by length / k, so that the result is unbiased.
         """
-        size, num_kept = len(vector), count_kept_entries(self.k, len(vector))
+        size, num_kept = len(vector), count_entries_after_sparsifying(self.k, len(vector))
         if num_kept >= size:
             return vector
         indices = generator.choice(size, num_kept, replace=False, shuffle=False)  # the order does not matter
@@ -43,17 +50,17 @@ class RandK(Codec):
 
         Each kept entry takes 8 bytes for its value and index. If all entries are kept, each takes 4 bytes.
         """
-        num_kept = count_kept_entries(self.k, size)
+        num_kept = count_entries_after_sparsifying(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
     def is_lossless(self, size: int) -> bool:
         """Return whether random-k keeps all entries of the update, so that nothing is lost."""
-        return count_kept_entries(self.k, size) >= size
+        return count_entries_after_sparsifying(self.k, size) >= size
 
     def get_variance_bound(self, size: int) -> float:
         """Return the relative variance of the compression error when k of `size` entries are kept: size / k - 1."""
-        return size / count_kept_entries(self.k, size) - 1.0
+        return size / count_entries_after_sparsifying(self.k, size) - 1.0
 
     def find_length_problem(self, size: int) -> str | None:
         """Return an error message if random-k would keep more entries than the update has, and None otherwise."""
-        return check_k_fits_length(self.k, size)
+        return check_top_k_fits_vector(self.k, size)

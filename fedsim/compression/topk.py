@@ -8,7 +8,14 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, check_k_fits_length, count_kept_entries
+from fedsim.core.codec import (
+    INDEX_BYTES,
+    VALUE_BYTES,
+    Codec,
+    Row,
+    check_top_k_fits_vector,
+    count_entries_after_sparsifying,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +35,7 @@ class TopK(Codec):
 
     def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Keep the k entries of the vector that have the largest magnitude, and set the others to zero."""
-        num_kept = count_kept_entries(self.k, len(vector))
+        num_kept = count_entries_after_sparsifying(self.k, len(vector))
         if num_kept >= len(vector):
             return vector
         magnitudes = np.abs(vector)
@@ -43,17 +50,17 @@ class TopK(Codec):
 
         Each kept entry takes 8 bytes for its value and index. If all entries are kept, each takes 4 bytes.
         """
-        num_kept = count_kept_entries(self.k, size)
+        num_kept = count_entries_after_sparsifying(self.k, size)
         return VALUE_BYTES * size if num_kept >= size else (VALUE_BYTES + INDEX_BYTES) * num_kept
 
     def is_lossless(self, size: int) -> bool:
         """Return whether top-k keeps all entries of the update, so that nothing is lost."""
-        return count_kept_entries(self.k, size) >= size
+        return count_entries_after_sparsifying(self.k, size) >= size
 
     def get_contraction_factor(self, size: int) -> float:
         """Return the fraction of a vector's squared norm that top-k preserves in the worst case: k / size."""
-        return count_kept_entries(self.k, size) / size
+        return count_entries_after_sparsifying(self.k, size) / size
 
     def find_length_problem(self, size: int) -> str | None:
         """Return an error message if top-k would keep more entries than the update has, and None otherwise."""
-        return check_k_fits_length(self.k, size)
+        return check_top_k_fits_vector(self.k, size)

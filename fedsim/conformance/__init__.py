@@ -11,44 +11,48 @@ True
 from fedsim.conformance import local_training, participation
 from fedsim.conformance.codecs import CODEC_CHECKS
 from fedsim.conformance.corrections import (
+    check_absent_client_state_unchanged,
     check_claimed_convergence,
-    check_clients_independent,
+    check_client_batching_invariance,
     check_first_round_uncorrected,
     check_reaches_optimum,
     check_running_means,
-    check_state_while_absent,
     check_zero_strength_has_no_effect,
 )
 from fedsim.conformance.rules import (
     check_empty_rounds,
     check_fixed_state_keys,
-    check_no_mutation,
+    check_inputs_not_mutated,
     check_repeatable,
     check_resumable,
 )
 from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
 from fedsim.conformance.sums import (
-    check_coefficients_independent,
     check_sums_across_nodes,
     check_unbiased,
     check_update_is_linear,
+    check_weights_independent_of_cohort,
 )
-from fedsim.conformance.symmetries import check_renumbering, check_scaling, check_translation
+from fedsim.conformance.symmetries import (
+    check_client_permutation_invariance,
+    check_scale_equivariance,
+    check_translation_equivariance,
+)
 
 RULE_CHECKS: tuple[RuleCheck, ...] = (
     # First, so that a division by an empty cohort is reported here and not by the other checks that it also breaks.
     check_empty_rounds,
     check_repeatable,
-    check_no_mutation,
+    check_inputs_not_mutated,
     check_fixed_state_keys,
     check_resumable,
-    check_coefficients_independent,
+    check_weights_independent_of_cohort,
     check_sums_across_nodes,
     check_update_is_linear,
     check_unbiased,
-    check_renumbering,
-    check_translation,
-    check_scaling,
+    check_client_permutation_invariance,
+    check_translation_equivariance,
+    check_scale_equivariance,
 )
 """The checks for every aggregation rule."""
 CORRECTION_CHECKS: tuple[RuleCheck, ...] = (check_first_round_uncorrected, check_running_means, check_reaches_optimum)
@@ -57,18 +61,18 @@ CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
     check_first_round_uncorrected,
     check_running_means,
     check_zero_strength_has_no_effect,
-    check_state_while_absent,
-    check_clients_independent,
+    check_absent_client_state_unchanged,
+    check_client_batching_invariance,
     check_claimed_convergence,
 )
 """The checks for a drift correction, limited to the properties that it claims."""
 PARTICIPATION_CHECKS = (
     participation.check_repeatable,
-    participation.check_round_order,
+    participation.check_round_order_invariance,
     participation.check_client_ids,
     participation.check_global_generators_unused,
     participation.check_cohorts_are_copies,
-    participation.check_frequencies,
+    participation.check_participation_frequencies,
 )
 """The checks for a participation process."""
 LOCAL_TRAINING_CHECKS = (
@@ -76,8 +80,8 @@ LOCAL_TRAINING_CHECKS = (
     local_training.check_global_generators_unused,
     local_training.check_update_shape,
     local_training.check_resumable,
-    local_training.check_repeatable_from_state,
-    local_training.check_clients_independent,
+    local_training.check_repeatable_from_client_state,
+    local_training.check_clients_train_independently,
 )
 """The checks for custom local training (`client.work`)."""
 

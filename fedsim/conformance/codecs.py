@@ -7,7 +7,7 @@ from math import sqrt
 
 import numpy as np
 
-from fedsim.conformance.simulator import Verdict, named_check, not_applicable
+from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, set_check_name
 from fedsim.core import rng
 from fedsim.core.codec import Codec, Row
 
@@ -23,7 +23,7 @@ def _compress(codec: Codec, vector: Row, draw: int) -> Row:
     return np.array(codec.compress(vector.copy(), rng.create_generator(2, "codec laws", draw)))
 
 
-@named_check("Keyed")
+@set_check_name("Keyed")
 def check_repeatable(codec: Codec) -> Verdict:
     """Check that a codec gives identical output for the same seed, and does not modify its input."""
     for vector in _build_test_vectors():
@@ -38,7 +38,7 @@ def check_repeatable(codec: Codec) -> Verdict:
     return Verdict("is_keyed", True, "4 vectors gave the same output twice")
 
 
-@named_check("Finite")
+@set_check_name("Finite")
 def check_finite_output(codec: Codec) -> Verdict:
     """Check that a codec decodes zeros to zeros, and finite input to finite output."""
     zeros = _compress(codec, np.zeros(SIZE, np.float32), 1)
@@ -51,7 +51,7 @@ def check_finite_output(codec: Codec) -> Verdict:
     return Verdict("is_finite", True, "finite for magnitudes from 1e-30 to 1e15")
 
 
-@named_check("Bytes")
+@set_check_name("Bytes")
 def check_message_sizes(codec: Codec) -> Verdict:
     """Check that a codec's message sizes are positive integers that do not decrease with the vector's length."""
     sizes = [SIZE, 100, 1000, 10_000]
@@ -60,11 +60,11 @@ def check_message_sizes(codec: Codec) -> Verdict:
     return Verdict("counts_bytes", is_valid, f"vectors of lengths {sizes} take {counts} bytes")
 
 
-@named_check("Whole")
+@set_check_name("Whole")
 def check_lossless(codec: Codec) -> Verdict:
     """Check that a codec that claims to be lossless returns a bitwise identical vector."""
     if not codec.is_lossless(SIZE):
-        return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
+        return build_not_applicable_verdict("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
     same = all(_compress(codec, vector, 1).tobytes() == vector.tobytes() for vector in _build_test_vectors())
     return Verdict("passes_whole_vectors", same, "compared 4 vectors before and after compression")
 
@@ -91,19 +91,19 @@ def _measure_bias_and_error(codec: Codec, vector: Row) -> _CompressionErrorStati
     return _CompressionErrorStatistics(bias, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
 
 
-@named_check("Unbiased")
+@set_check_name("Unbiased")
 def check_unbiased(codec: Codec) -> Verdict:
     """Check that the mean output of a codec equals its input, if the codec claims to be unbiased.
 
     The mean is over 4,000 draws, and may differ from the input by 5 standard errors.
     """
     if not codec.unbiased:
-        return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
+        return build_not_applicable_verdict("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
     worst = max(_measure_bias_and_error(codec, vector).bias for vector in _build_test_vectors())
     return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"the largest bias is {worst:.2f} standard errors")
 
 
-@named_check("Error")
+@set_check_name("Error")
 def check_error_bound(codec: Codec) -> Verdict:
     """Check that a codec's relative squared error is within its stated bound, up to 5 standard errors.
 
@@ -113,7 +113,7 @@ def check_error_bound(codec: Codec) -> Verdict:
     omega, delta = codec.get_variance_bound(SIZE), codec.get_contraction_factor(SIZE)
     bounds = [bound for bound in (omega, None if delta is None else 1.0 - delta) if bound is not None]
     if not bounds:
-        return not_applicable("has_its_variance", "the codec states no error bound")
+        return build_not_applicable_verdict("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
         return Verdict("has_its_variance", False, f"the contraction must be in (0, 1], got {delta:g}")
     results = [_measure_bias_and_error(codec, vector) for vector in _build_test_vectors()]

@@ -11,10 +11,10 @@ from fedsim.conformance.simulator import (
     SimulationState,
     Verdict,
     build_hook_inputs,
+    build_not_applicable_verdict,
     draw_bernoulli_cohorts,
     draw_single_client_cohorts,
-    named_check,
-    not_applicable,
+    set_check_name,
     simulate,
 )
 from fedsim.core import Rule
@@ -24,7 +24,7 @@ ROUNDS, TOLERANCE = 1500, 1e-9
 NO_CORRECTION = "the strategy has no drift correction"
 
 
-@named_check("exactness")
+@set_check_name("exactness")
 def check_reaches_optimum(rule: Rule, problem: QuadraticProblem | None = None) -> Verdict:
     """Check that a strategy converges to the optimum of heterogeneous quadratics despite client drift and absences.
 
@@ -62,27 +62,27 @@ def check_reaches_optimum(rule: Rule, problem: QuadraticProblem | None = None) -
     return Verdict("exactness", holds, "; ".join(observed))
 
 
-@named_check("exactness")
+@set_check_name("exactness")
 def check_claimed_convergence(rule: Rule) -> Verdict:
     """Check that a drift correction converges to the exact optimum of heterogeneous quadratics, if it claims to."""
     correction = rule.get_correction()
     if correction is None or not correction.converges_to_optimum():
-        return not_applicable(
+        return build_not_applicable_verdict(
             "exactness", NO_CORRECTION if correction is None else "the correction does not claim this"
         )
     return check_reaches_optimum(rule)
 
 
-@named_check("off")
+@set_check_name("off")
 def check_zero_strength_has_no_effect(rule: Rule) -> Verdict:
     """Check that a drift correction with its strength set to zero leaves the results bitwise identical."""
     correction = rule.get_correction()
     if correction is None or correction.strength_option is None:
-        return not_applicable(
+        return build_not_applicable_verdict(
             "off", NO_CORRECTION if correction is None else "the correction names no option that turns it off"
         )
     if rule.correction is None:
-        return not_applicable("off", "the correction is built into the rule")
+        return build_not_applicable_verdict("off", "the correction is built into the rule")
     cohorts = [*draw_bernoulli_cohorts(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
     disabled = replace(rule, correction=replace(correction, **{correction.strength_option: 0.0}))
@@ -96,15 +96,15 @@ def check_zero_strength_has_no_effect(rule: Rule) -> Verdict:
     )
 
 
-@named_check("delay")
-def check_state_while_absent(rule: Rule) -> Verdict:
+@set_check_name("delay")
+def check_absent_client_state_unchanged(rule: Rule) -> Verdict:
     """Check that a client's stored vectors do not change in 50 rounds of absence, and the model stays finite.
 
     The stored vectors are the client's state of a drift correction, such as its control variate in SCAFFOLD.
     """
     correction = rule.get_correction()
     if correction is None or not correction.stored_vectors:
-        return not_applicable(
+        return build_not_applicable_verdict(
             "delay", NO_CORRECTION if correction is None else "the correction stores nothing on the clients"
         )
     states = list(simulate(rule, QuadraticProblem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
@@ -118,12 +118,12 @@ def check_state_while_absent(rule: Rule) -> Verdict:
     return Verdict("delay", finite and all(len(values) == 1 for values in versions.values()), observed)
 
 
-@named_check("rows")
-def check_clients_independent(rule: Rule) -> Verdict:
+@set_check_name("rows")
+def check_client_batching_invariance(rule: Rule) -> Verdict:
     """Check that a drift correction treats a client the same way alone and in a batch with other clients."""
     problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
     if correction is None or correction.has_no_hooks:
-        return not_applicable(
+        return build_not_applicable_verdict(
             "rows", NO_CORRECTION if correction is None else "the correction has no client-side hooks"
         )
     *_, state = simulate(rule, problem, [[0], [1], [0, 1]])
@@ -156,7 +156,7 @@ def _simulate_all_rounds(rule: Rule, problem: QuadraticProblem, cohorts: list[li
     return last
 
 
-@named_check("means")
+@set_check_name("means")
 def check_running_means(rule: Rule) -> Verdict:
     """Check that the server's running mean, such as SCAFFOLD's c, equals the mean of the clients' stored vectors.
 
@@ -184,11 +184,11 @@ def check_running_means(rule: Rule) -> Verdict:
             with np.errstate(invalid="ignore", over="ignore"):
                 worst = max(worst, float(np.abs(mean - weights @ state.memories[name]).max()))
     if not reported:
-        return not_applicable("means", "the correction keeps no running mean")
+        return build_not_applicable_verdict("means", "the correction keeps no running mean")
     return Verdict("means", bool(worst < TOLERANCE), f"the running mean's error is at most {worst:.1e} in 120 rounds")
 
 
-@named_check("first round")
+@set_check_name("first round")
 def check_first_round_uncorrected(rule: Rule) -> Verdict:
     """Check that a drift correction changes neither the gradients nor the starting model in round 1.
 
@@ -208,7 +208,7 @@ def check_first_round_uncorrected(rule: Rule) -> Verdict:
     """
     problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
     if correction is None:
-        return not_applicable("first round", NO_CORRECTION)
+        return build_not_applicable_verdict("first round", NO_CORRECTION)
     _, lane = build_hook_inputs(rule, problem, next(iter(simulate(rule, problem, []))), clients)
     given = correction.before_training(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())

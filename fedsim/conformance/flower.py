@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.conformance.simulator import Verdict, named_check
+from fedsim.conformance.simulator import Verdict, set_check_name
 from fedsim.core.sums import Vector
 from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
@@ -130,7 +130,7 @@ def _get_final_model(records: list[Any]) -> Vector:
     return _flatten_array_record(models[-1]) if models else np.zeros(5)
 
 
-@named_check("repeatable")
+@set_check_name("repeatable")
 def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
     """Check that two instances of a Flower strategy give identical results for the same replies and seeds."""
     one, other = _get_final_model(_run_rounds(create_strategy)), _get_final_model(_run_rounds(create_strategy))
@@ -138,8 +138,8 @@ def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
 
-@named_check("fixed keys")
-def check_shapes(create_strategy: StrategyFactory) -> Verdict:
+@set_check_name("fixed keys")
+def check_aggregated_array_shapes(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy's aggregated arrays are finite, and have the model's names and shapes."""
     for round, record in enumerate(_run_rounds(create_strategy), 1):
         if record is None:
@@ -155,8 +155,8 @@ def check_shapes(create_strategy: StrategyFactory) -> Verdict:
     return Verdict("fixed keys", holds=True, observed=f"{len(SHAPES)} arrays, {kinds}, in {ROUNDS} rounds")
 
 
-@named_check("order")
-def check_reply_order(create_strategy: StrategyFactory) -> Verdict:
+@set_check_name("order")
+def check_reply_order_invariance(create_strategy: StrategyFactory) -> Verdict:
     """Check that the order of the clients' replies changes a Flower strategy's result only by rounding."""
     one, other = (
         _get_final_model(_run_rounds(create_strategy)),
@@ -166,8 +166,8 @@ def check_reply_order(create_strategy: StrategyFactory) -> Verdict:
     return Verdict("order", difference < TOLERANCE, f"with the replies reversed, the model differs by {difference:.1e}")
 
 
-@named_check("pure")
-def check_no_mutation(create_strategy: StrategyFactory) -> Verdict:
+@set_check_name("pure")
+def check_inputs_not_mutated(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy modifies neither the model nor the replies that it receives."""
     with _isolate_global_state():
         strategy, model = create_strategy(), _build_array_record(np.zeros(5))
@@ -185,7 +185,7 @@ def check_no_mutation(create_strategy: StrategyFactory) -> Verdict:
     return Verdict("pure", same and not changed, observed)
 
 
-@named_check("empty rounds")
+@set_check_name("empty rounds")
 def check_empty_round(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy handles a round without replies, and the model stays finite."""
     end = _get_final_model(_run_rounds(create_strategy, empty=2))
@@ -196,5 +196,11 @@ def check_empty_round(create_strategy: StrategyFactory) -> Verdict:
     )
 
 
-FLOWER_CHECKS = (check_repeatable, check_no_mutation, check_shapes, check_reply_order, check_empty_round)
+FLOWER_CHECKS = (
+    check_repeatable,
+    check_inputs_not_mutated,
+    check_aggregated_array_shapes,
+    check_reply_order_invariance,
+    check_empty_round,
+)
 """The checks for a Flower strategy."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.conformance.simulator import Verdict, named_check, not_applicable, read_global_generators
+from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, get_global_rng_states, set_check_name
 from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
 
@@ -58,23 +58,23 @@ def _compare_training_results(
     return Verdict(name, not differ, f"{comparison}: {len(differ)} of {len(left)} clients differ")
 
 
-@named_check("seeded")
+@set_check_name("seeded")
 def check_repeatable(fixture: TrainingFixture) -> Verdict:
     """Check that custom local training gives bitwise identical results in two runs of the same round."""
     one, other = (fixture.create_trainer()(fixture.clients, 1, {}) for _ in range(2))
     return _compare_training_results("seeded", one, other, "two runs")
 
 
-@named_check("generators")
+@set_check_name("generators")
 def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
     """Check that custom local training neither depends on the global random generators nor changes them."""
     runs, changed = [], False
     with restoring_global_generators():
         for seed in (0, 1):
             seed_generators(seed)
-            before = read_global_generators()
+            before = get_global_rng_states()
             runs.append(fixture.create_trainer()(fixture.clients, 1, {}))
-            changed |= before != read_global_generators()
+            changed |= before != get_global_rng_states()
     verdict = _compare_training_results("generators", runs[0], runs[1], "under other global seeds")
     return Verdict(
         "generators",
@@ -83,7 +83,7 @@ def check_global_generators_unused(fixture: TrainingFixture) -> Verdict:
     )
 
 
-@named_check("shape")
+@set_check_name("shape")
 def check_update_shape(fixture: TrainingFixture) -> Verdict:
     """Check that every client update has one finite number per model parameter."""
     results = fixture.create_trainer()(fixture.clients, 1, {})
@@ -93,7 +93,7 @@ def check_update_shape(fixture: TrainingFixture) -> Verdict:
     return Verdict("shape", good, f"{len(results)} deltas of shape ({fixture.size},)")
 
 
-@named_check("resumes")
+@set_check_name("resumes")
 def check_resumable(fixture: TrainingFixture) -> Verdict:
     """Check that local training gives identical results after the clients' state moves to another worker."""
     train = fixture.create_trainer()
@@ -105,20 +105,20 @@ def check_resumable(fixture: TrainingFixture) -> Verdict:
     return _compare_training_results("resumes", straight, elsewhere, "round 2 on another host")
 
 
-@named_check("keeps")
-def check_repeatable_from_state(fixture: TrainingFixture) -> Verdict:
+@set_check_name("keeps")
+def check_repeatable_from_client_state(fixture: TrainingFixture) -> Verdict:
     """Check that repeating a round of local training with the same client state gives the same result."""
     train = fixture.create_trainer()
     states = _collect_client_states(train(fixture.clients, 1, {}))
     if not states:
-        return not_applicable("keeps", "the clients keep no state")
+        return build_not_applicable_verdict("keeps", "the clients keep no state")
     return _compare_training_results(
         "keeps", train(fixture.clients, 2, states), train(fixture.clients, 2, states), "the same round twice"
     )
 
 
-@named_check("company")
-def check_clients_independent(fixture: TrainingFixture) -> Verdict:
+@set_check_name("company")
+def check_clients_train_independently(fixture: TrainingFixture) -> Verdict:
     """Check that a client's training result does not depend on which other clients train on the same worker."""
     together = fixture.create_trainer()(fixture.clients, 1, {})
     alone = {client: fixture.create_trainer()((client,), 1, {})[client] for client in fixture.clients}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from fedsim.conformance.simulator import Verdict, named_check, not_applicable, read_global_generators
+from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, get_global_rng_states, set_check_name
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.plugins.randomness import restoring_global_generators, seed_generators
 
@@ -27,7 +27,7 @@ def _draw_cohorts(process: ParticipationProcess, rounds: range = range(1, ROUNDS
     return [process.cohort(round).tolist() for round in rounds]
 
 
-@named_check("repeatable")
+@set_check_name("repeatable")
 def check_repeatable(build: ProcessFactory) -> Verdict:
     """Check that a participation process selects the same clients for the same seed, whatever the global seeds."""
     schedules = []
@@ -40,8 +40,8 @@ def check_repeatable(build: ProcessFactory) -> Verdict:
     return Verdict("repeatable", not differ, observed)
 
 
-@named_check("order")
-def check_round_order(build: ProcessFactory) -> Verdict:
+@set_check_name("order")
+def check_round_order_invariance(build: ProcessFactory) -> Verdict:
     """Check that the participants of a round do not depend on which rounds were requested before it."""
     expected, backwards = _draw_cohorts(build(_build_environment())), build(_build_environment())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
@@ -51,7 +51,7 @@ def check_round_order(build: ProcessFactory) -> Verdict:
     return Verdict("order", not differ, observed)
 
 
-@named_check("ids")
+@set_check_name("ids")
 def check_client_ids(build: ProcessFactory) -> Verdict:
     """Check that a participation process returns an ascending int64 array of valid, distinct client ids."""
     for round in range(1, ROUNDS + 1):
@@ -62,16 +62,16 @@ def check_client_ids(build: ProcessFactory) -> Verdict:
     return Verdict("ids", holds=True, observed=f"{ROUNDS} rounds of {CLIENTS} clients")
 
 
-@named_check("generators")
+@set_check_name("generators")
 def check_global_generators_unused(build: ProcessFactory) -> Verdict:
     """Check that a participation process does not draw from Python's or NumPy's global random generator."""
-    before = read_global_generators()
+    before = get_global_rng_states()
     _draw_cohorts(build(_build_environment()))
-    used = [name for name, state in read_global_generators().items() if state != before[name]]
+    used = [name for name, state in get_global_rng_states().items() if state != before[name]]
     return Verdict("generators", not used, f"global generators drawn from: {' and '.join(used) or 'none'}")
 
 
-@named_check("schedule")
+@set_check_name("schedule")
 def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
     """Check that modifying a returned array of participants does not change the process's later results."""
     process = build(_build_environment())
@@ -85,12 +85,12 @@ def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
     return Verdict("schedule", not differ, f"{differ} of {ROUNDS} rounds differ after the returned array was modified")
 
 
-@named_check("probabilities")
-def check_frequencies(build: ProcessFactory) -> Verdict:
+@set_check_name("probabilities")
+def check_participation_frequencies(build: ProcessFactory) -> Verdict:
     """Check that clients take part as often as the process's reported probabilities say, by a z-test."""
     first = build(_build_environment(1))
     if first.probabilities is None:
-        return not_applicable("probabilities", "the process reports no probabilities")
+        return build_not_applicable_verdict("probabilities", "the process reports no probabilities")
     if (
         _draw_cohorts(first)
         == _draw_cohorts(build(_build_environment(2)))

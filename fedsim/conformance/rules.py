@@ -9,7 +9,7 @@ from fedsim.conformance.simulator import (
     SimulationState,
     Verdict,
     draw_bernoulli_cohorts,
-    named_check,
+    set_check_name,
     simulate,
 )
 from fedsim.core import Rule
@@ -18,7 +18,7 @@ from fedsim.core.state import UnsavableError, flatten_state, pack_state, restore
 COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
 
 
-@named_check("repeatable")
+@set_check_name("repeatable")
 def check_repeatable(rule: Rule) -> Verdict:
     """Check that an aggregation rule gives bitwise identical results for the same inputs.
 
@@ -44,8 +44,8 @@ def check_repeatable(rule: Rule) -> Verdict:
     return Verdict("repeatable", holds=True, observed=f"two runs of {len(COHORTS)} rounds are bitwise identical")
 
 
-@named_check("pure")
-def check_no_mutation(rule: Rule) -> Verdict:
+@set_check_name("pure")
+def check_inputs_not_mutated(rule: Rule) -> Verdict:
     """Check that an aggregation rule's methods modify neither their arguments nor the rule itself."""
     current, options = next(simulate(rule, QuadraticProblem(), [])), repr(rule)
     for clients in COHORTS:
@@ -63,7 +63,7 @@ def check_no_mutation(rule: Rule) -> Verdict:
     return Verdict("pure", holds=True, observed=f"states and options are unchanged after {len(COHORTS)} rounds")
 
 
-@named_check("fixed keys")
+@set_check_name("fixed keys")
 def check_fixed_state_keys(rule: Rule) -> Verdict:
     """Check that a rule's state keeps the same array names and dtypes in every round. The arrays may grow.
 
@@ -92,7 +92,7 @@ def check_fixed_state_keys(rule: Rule) -> Verdict:
     return Verdict("fixed keys", holds=True, observed=f"{len(first)} arrays")
 
 
-@named_check("resumes")
+@set_check_name("resumes")
 def check_resumable(rule: Rule) -> Verdict:
     """Check that a rule continues with bitwise identical results after its state is saved and restored.
 
@@ -129,7 +129,7 @@ def check_resumable(rule: Rule) -> Verdict:
     )
 
 
-@named_check("empty rounds")
+@set_check_name("empty rounds")
 def check_empty_rounds(rule: Rule) -> Verdict:
     """Check that the model stays finite through 20 rounds without participants.
 

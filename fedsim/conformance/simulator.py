@@ -26,8 +26,8 @@ from fedsim.core.client_hooks import (
 )
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
-from fedsim.plugins.extension_point import copy_for_plugin
-from fedsim.plugins.randomness import get_generator_states
+from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
+from fedsim.plugins.randomness import get_random_generator_states
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ RuleCheck = Callable[[Rule], Verdict]
 CheckT = TypeVar("CheckT", bound=Callable[..., Verdict])
 
 
-def named_check(name: str) -> Callable[[CheckT], CheckT]:
+def set_check_name(name: str) -> Callable[[CheckT], CheckT]:
     """Return a decorator that sets the short name under which `fedsim check` reports a conformance check."""
 
     def set_name(check: CheckT) -> CheckT:
@@ -121,7 +121,7 @@ def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
     return vars(check)["check_name"], summary.removeprefix("Check that ").rstrip(".")
 
 
-def not_applicable(name: str, reason: str) -> Verdict:
+def build_not_applicable_verdict(name: str, reason: str) -> Verdict:
     """Return the result of a conformance check that does not apply to the component, with the reason."""
     return Verdict(name, holds=True, observed=reason, applies=False)
 
@@ -272,7 +272,7 @@ def _run_clients(
     hooks: list[ClientHooks], problem: QuadraticProblem, clients: Ids, lane: HookInputs, order: ClientInstructions
 ) -> dict[str, Vector]:
     """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""
-    adjustments = [hook.before_training(copy_for_plugin(hook, lane)) for hook in hooks]
+    adjustments = [hook.before_training(copy_value_if_passed_to_plugin(hook, lane)) for hook in hooks]
     delta = _run_local_steps(
         problem, lane.params, clients, adjustments, order.proximal_mu, problem.lr * order.lr_factor
     )
@@ -282,7 +282,7 @@ def _run_clients(
     return {DELTA: delta} | {
         name: rows
         for hook in hooks
-        for name, rows in hook.after_training(*copy_for_plugin(hook, (lane, trained))).items()
+        for name, rows in hook.after_training(*copy_value_if_passed_to_plugin(hook, (lane, trained))).items()
     }
 
 
@@ -308,9 +308,9 @@ def _run_local_steps(
     return deltas
 
 
-def read_global_generators() -> dict[str, Any]:
+def get_global_rng_states() -> dict[str, Any]:
     """Return the states of Python's and NumPy's global random generators, to detect code that draws from them."""
-    python_state, *numpy_state, _ = get_generator_states()
+    python_state, *numpy_state, _ = get_random_generator_states()
     return {"random": python_state, "numpy": numpy_state}
 
 

@@ -12,12 +12,12 @@ from fedsim.conformance.simulator import (
     QuadraticProblem,
     SimulationState,
     Verdict,
-    named_check,
-    not_applicable,
+    build_not_applicable_verdict,
+    set_check_name,
     simulate,
 )
 from fedsim.core import Cohort, Rule
-from fedsim.core.coefficients import compute_coefficients, replace_array
+from fedsim.core.coefficients import compute_coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, ClientDots, ClientRows, SumRequest, Vector
 
@@ -39,7 +39,7 @@ def _pair_states_with_cohorts(rule: Rule) -> list[tuple[SimulationState, Any]]:
     return [(current, np.array(clients, np.int64)) for current, clients in zip(states, COHORTS, strict=False)]
 
 
-@named_check("adds up")
+@set_check_name("adds up")
 def check_sums_across_nodes(rule: Rule) -> Verdict:
     """Check that each sum that a rule requests is the same however the clients are split over workers."""
     worst, count = 0.0, 0
@@ -62,7 +62,7 @@ def check_sums_across_nodes(rule: Rule) -> Verdict:
             split = sum(_compute_node_sum(request, clients, vectors, current, node) for node in range(3))
             worst = max(worst, float(np.abs(total - split).max()))
     if not count:
-        return not_applicable("adds up", "the rule requests no sum over the participants")
+        return build_not_applicable_verdict("adds up", "the rule requests no sum over the participants")
     return Verdict(
         "adds up", worst < TOLERANCE, f"splitting {count} sums over three nodes changes them by at most {worst:.1e}"
     )
@@ -76,8 +76,8 @@ def _compute_node_sum(
     return request.to_float64().select_clients(positions).compute(clients[positions], rows, current.memories)
 
 
-@named_check("who replies")
-def check_coefficients_independent(rule: Rule) -> Verdict:
+@set_check_name("who replies")
+def check_weights_independent_of_cohort(rule: Rule) -> Verdict:
     """Check that a client's coefficient in a requested sum does not depend on which other clients take part.
 
     The coefficient is the weight of the client's update in a sum that an aggregation rule requests in `ask`.
@@ -100,7 +100,7 @@ def check_coefficients_independent(rule: Rule) -> Verdict:
                         )
                         return Verdict("who replies", holds=False, observed=observed)
     if not compared:
-        return not_applicable("who replies", "the rule's requests have no coefficients")
+        return build_not_applicable_verdict("who replies", "the rule's requests have no coefficients")
     return Verdict(
         "who replies", holds=True, observed=f"removing a client changed none of {compared} coefficient vectors"
     )
@@ -115,13 +115,13 @@ def _format_values(values: Vector | None) -> str:
     return "nothing" if values is None else str([float(f"{value:.4g}") for value in values])
 
 
-@named_check("linear")
+@set_check_name("linear")
 def check_update_is_linear(rule: Rule) -> Verdict:
     """Check that a rule that claims to be linear returns a fixed linear combination of the clients' updates."""
     if not rule.linear:
-        return not_applicable("linear", "the rule does not claim to be linear")
+        return build_not_applicable_verdict("linear", "the rule does not claim to be linear")
     if rule.get_correction() is not None:
-        return not_applicable("linear", "checked only for a rule without a correction")
+        return build_not_applicable_verdict("linear", "checked only for a rule without a correction")
     problem, worst = build_five_client_problem(), 0.0
     weights, states = problem.population.weights, list(simulate(rule, problem, COHORTS))
     for current, after, clients in zip(states, states[1:], COHORTS, strict=False):
@@ -137,19 +137,19 @@ def check_update_is_linear(rule: Rule) -> Verdict:
     )
 
 
-@named_check("unbiased")
+@set_check_name("unbiased")
 def check_unbiased(rule: Rule) -> Verdict:
     """Check that a rule's expected update over all sets of participants equals its full-participation update."""
     if not rule.is_unbiased():
-        return not_applicable("unbiased", "the rule does not claim to be unbiased")
+        return build_not_applicable_verdict("unbiased", "the rule does not claim to be unbiased")
     if not rule.linear:
-        return not_applicable("unbiased", "checked only for linear rules")
+        return build_not_applicable_verdict("unbiased", "checked only for linear rules")
     population, drawn = build_five_client_problem().population, np.random.default_rng(5)
     deltas, memories = drawn.normal(size=(2, 5, 3))
     state = rule.start(np.zeros(3, np.float32), population)
     running_mean = rule.get_stored_update_mean(state)
     if running_mean is not None:
-        state = replace_array(state, running_mean, population.weights @ memories)
+        state = replace_array_in_state(state, running_mean, population.weights @ memories)
     mean = np.zeros(3)
     for present in product([0, 1], repeat=5):
         clients = np.flatnonzero(present)

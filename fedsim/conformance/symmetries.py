@@ -6,7 +6,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.simulator import QuadraticProblem, Verdict, named_check, not_applicable, simulate
+from fedsim.conformance.simulator import (
+    QuadraticProblem,
+    Verdict,
+    build_not_applicable_verdict,
+    set_check_name,
+    simulate,
+)
 from fedsim.conformance.sums import COHORTS, build_five_client_problem
 from fedsim.core import Rule
 from fedsim.core.sums import Vector
@@ -16,8 +22,8 @@ PERMUTATION = np.array([3, 0, 4, 1, 2])
 """The old id of each client, by new id."""
 
 
-@named_check("names")
-def check_renumbering(rule: Rule) -> Verdict:
+@set_check_name("names")
+def check_client_permutation_invariance(rule: Rule) -> Verdict:
     """Check that renumbering the clients does not change the trained model."""
     problem = build_five_client_problem()
     assert problem.probabilities is not None
@@ -33,14 +39,14 @@ def check_renumbering(rule: Rule) -> Verdict:
     )
 
 
-@named_check("translation")
-def check_translation(rule: Rule) -> Verdict:
+@set_check_name("translation")
+def check_translation_equivariance(rule: Rule) -> Verdict:
     """Check that shifting all optima and the initial model by a constant shifts the trained model equally.
 
     The optima are those of the clients' quadratic objectives, on which the aggregation rule is simulated.
     """
     if rule.get_correction() is not None:
-        return not_applicable("translation", "checked only for a rule without a correction")
+        return build_not_applicable_verdict("translation", "checked only for a rule without a correction")
     problem = build_five_client_problem()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
     return _compare_model_trajectories(
@@ -48,12 +54,12 @@ def check_translation(rule: Rule) -> Verdict:
     )
 
 
-@named_check("scale")
-def check_scaling(rule: Rule) -> Verdict:
+@set_check_name("scale")
+def check_scale_equivariance(rule: Rule) -> Verdict:
     """Check that doubling the clients' updates doubles the server's update."""
     if not rule.linear or rule.get_correction() is not None:
         why = "checked only for linear rules" if not rule.linear else "checked only for a rule without a correction"
-        return not_applicable("scale", why)
+        return build_not_applicable_verdict("scale", why)
     problem = build_five_client_problem()
     other = replace(problem, centers=2.0 * problem.centers, start=2.0 * problem.start)
     return _compare_model_trajectories(

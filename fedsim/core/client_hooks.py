@@ -232,7 +232,7 @@ class TrainingAdjustments:
     delta_from_start: bool = False
     decay: float = 0.0
 
-    def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
+    def get_rounds_for_rng_seed(self, round: int) -> int | npt.NDArray[np.int64]:
         """Return the round number that seeds the randomness of local training, such as the order of the batches.
 
         If the clients of a batch need different round numbers, return one per client.

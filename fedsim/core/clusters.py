@@ -21,7 +21,7 @@ from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strat
 
 
 @dataclass(frozen=True)
-class ClientQuery:
+class ClusteringDataRequest:
     """A request for the losses or updates of M clients, which a clustered strategy uses to assign them to k models.
 
     Attributes
@@ -123,7 +123,7 @@ class ClusterRule(Strategy, ABC):
     def start(self, population: Population) -> Any:
         """Return a clustered strategy's state before round 1, when all clients are assigned to the first model."""
 
-    def build_query(self, state: Any, cohort: Cohort) -> ClientQuery | None:
+    def request_clustering_data(self, state: Any, cohort: Cohort) -> ClusteringDataRequest | None:
         """Request the clients' losses or updates, from which they are assigned to clusters before this round.
 
         Return None to keep the current clusters.
@@ -136,9 +136,9 @@ class ClusterRule(Strategy, ABC):
     ) -> tuple[Any, ClusterAssignment | None]:
         """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
 
-        This is called only after `build_query` returned a query. `answers` has one row for each queried client.
+        This is called only after `request_clustering_data` returned a query. `answers` has one row for each queried client.
         """
 
-    def get_report_arrays(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
+    def get_cluster_plot_data(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
         """Return named arrays that describe the clusters, for the plots of `fedsim report`."""
         return {}

@@ -98,24 +98,24 @@ class Codec(ABC):
         return None
 
 
-def count_kept_entries(k: float, size: int) -> int:
+def count_entries_after_sparsifying(k: float, size: int) -> int:
     """Return how many of a vector's `size` entries a sparsifier such as top-k keeps.
 
     An int `k` is a count, and a float is a fraction.
 
-    >>> count_kept_entries(3, 10)
+    >>> count_entries_after_sparsifying(3, 10)
     3
-    >>> count_kept_entries(0.25, 10)
+    >>> count_entries_after_sparsifying(0.25, 10)
     3
-    >>> count_kept_entries(1.0, 10)
+    >>> count_entries_after_sparsifying(1.0, 10)
     10
-    >>> count_kept_entries(0.001, 10)
+    >>> count_entries_after_sparsifying(0.001, 10)
     1
     """
     return k if isinstance(k, int) else max(1, floor(k * size + 0.5))  # `round` would round halves to even
 
 
-def check_k_fits_length(k: float, size: int) -> str | None:
+def check_top_k_fits_vector(k: float, size: int) -> str | None:
     """Return an error message if `k`, the number of entries that a sparsifier keeps, exceeds the vector's length.
 
     Return None if `k` is valid.

@@ -35,7 +35,7 @@ class Coefficients:
     fresh: Vector
     stale: Vector | None = None
 
-    def rescale_stored(self, factors: Vector | None) -> Coefficients:
+    def rescale_stored_updates(self, factors: Vector | None) -> Coefficients:
         """Return a copy in which the coefficients of the stored updates are multiplied by `factors` (N,), if given."""
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
@@ -58,7 +58,7 @@ def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector
     mean = rule.get_stored_update_mean(state)
     if mean is not None:
         # Write the running mean of the stored updates as coefficients.
-        state = replace_array(state, mean, np.concatenate([np.zeros(num_participants), weights]))
+        state = replace_array_in_state(state, mean, np.concatenate([np.zeros(num_participants), weights]))
     sums = {
         name: _compute_request_coefficients(request, cohort, width) for name, request in rule.ask(state, cohort).items()
     }
@@ -102,11 +102,11 @@ def _compute_request_coefficients(request: SumRequest, cohort: Cohort, width: in
     return coefficients
 
 
-def replace_array(state: T, old: Vector, new: Vector) -> T:
+def replace_array_in_state(state: T, old: Vector, new: Vector) -> T:
     """Return a copy of `state` in which the array `old`, matched by identity, is replaced by `new`.
 
     >>> mean = np.zeros(2)
-    >>> replace_array({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
+    >>> replace_array_in_state({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
     {'count': 1, 'inner': ((), array([1., 1., 1.]))}
     """
     result: T | None = _replace_array(state, old, new)

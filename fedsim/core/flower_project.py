@@ -67,7 +67,7 @@ def _iterate_python_files(folder: Path) -> Iterator[Path]:
             yield path
 
 
-def read_project(folder: Path) -> FlowerProject:
+def read_flower_project(folder: Path) -> FlowerProject:
     """Read the Flower app in a folder.
 
     Raises

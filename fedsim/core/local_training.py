@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.flower_project import Value, find_learning_rate_option, read_project
+from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.training_method import AnyTrainingMethod, BuiltInTraining, get_catalog
 
@@ -179,7 +179,7 @@ class LocalTrainingConfig:
         if self.app is None:
             return
         try:
-            project = read_project(resolve_path(self.app, folder))
+            project = read_flower_project(resolve_path(self.app, folder))
         except ValueError as error:
             yield "app", str(error)
             return
@@ -198,7 +198,9 @@ class LocalTrainingConfig:
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the source files of the Flower app in `client.app`, which are hashed to identify the run."""
-        return {} if self.app is None else {"app": read_project(resolve_path(self.app, folder)).list_source_files()}
+        return (
+            {} if self.app is None else {"app": read_flower_project(resolve_path(self.app, folder)).list_source_files()}
+        )
 
     @property
     def epochs(self) -> int | None:

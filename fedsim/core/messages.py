@@ -50,7 +50,7 @@ BATCH_OF_ONE_ADVICE = (
 """Advice for batch norm failing on a batch of one example. It replaces the usual advice to skip failed clients."""
 
 
-class JobAssignment(NamedTuple):
+class ClientTrainingJob(NamedTuple):
     """One client's training job in buffered asynchronous training, as it is sent to the worker.
 
     Attributes
@@ -70,7 +70,7 @@ class JobAssignment(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BufferedWork:
+class AsyncTrainingJobs:
     """The training jobs that the server sends to a worker in buffered asynchronous training, as in FedBuff.
 
     It is part of a `Task`. Each job starts from its own version of the global model.
@@ -84,8 +84,8 @@ class BufferedWork:
         instructions.
     """
 
-    arrivals: tuple[JobAssignment, ...]
-    early_jobs: tuple[JobAssignment, ...]
+    arrivals: tuple[ClientTrainingJob, ...]
+    early_jobs: tuple[ClientTrainingJob, ...]
     models: Mapping[int, Parameters]
     instructions: Mapping[int, ClientInstructions]
 
@@ -126,7 +126,7 @@ class Task:
     crashed: tuple[Failure, ...] = ()
     instructions: ClientInstructions = NO_INSTRUCTIONS
     all_clients: Ids | None = None
-    buffered: BufferedWork | None = None
+    buffered: AsyncTrainingJobs | None = None
     receivers: Ids | None = None
     offline: Ids | None = None
 

@@ -178,10 +178,10 @@ class PersonalMethod:
         return params
 
 
-def with_training_length(work: LocalTrainingConfig, epochs: int | None, steps: int | None) -> LocalTrainingConfig:
+def override_epochs_or_steps(work: LocalTrainingConfig, epochs: int | None, steps: int | None) -> LocalTrainingConfig:
     """Return the local training settings with a different number of epochs or steps, if either is given.
 
-    >>> with_training_length(LocalTrainingConfig(local_steps=5), 2, None).epochs
+    >>> override_epochs_or_steps(LocalTrainingConfig(local_steps=5), 2, None).epochs
     2
     """
     if epochs is None and steps is None:

@@ -4,9 +4,9 @@ There are three vectorized tools, none of which has global state:
 
 - `create_generator` returns one Philox generator per (seed, purpose, round). Entry i of a drawn vector belongs to
   client i, so adding a client does not change the other clients' draws.
-- `draw_bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j)
+- `draw_random_bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j)
   depends only on the key, i and j, so any subset of clients can be drawn on its own.
-- `draw_round_uniforms` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first
+- `draw_uniform_per_client` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first
   32 bits decide all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes
   half the time of drawing doubles.
 
@@ -35,7 +35,7 @@ _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
 _MIX_2 = np.uint64(0x94D049BB133111EB)
 
 
-def derive_key(seed: int, purpose: str, *numbers: int) -> int:
+def derive_rng_key(seed: int, purpose: str, *numbers: int) -> int:
     """Derive a 128-bit random generator key from the run's seed, a name for its use, and numbers such as the round.
 
     Different values of `purpose` give independent random streams.
@@ -45,19 +45,19 @@ def derive_key(seed: int, purpose: str, *numbers: int) -> int:
     return int.from_bytes(blake2b(text.encode(), digest_size=16).digest(), "little")
 
 
-def derive_round_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
+def derive_round_rng_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
     """Return the key that seeds the random draws of a round.
 
     If `rounds` is an array with one round for each of C clients, return their keys as an array (2, C, 1).
 
     >>> rows = np.arange(2)[:, None]
-    >>> keys = derive_round_keys(1, "a", np.array([3, 4]))
-    >>> bool(draw_bits(keys, rows)[1] == draw_bits(derive_key(1, "a", 4), rows)[1])
+    >>> keys = derive_round_rng_keys(1, "a", np.array([3, 4]))
+    >>> bool(draw_random_bits(keys, rows)[1] == draw_random_bits(derive_rng_key(1, "a", 4), rows)[1])
     True
     """
     if not isinstance(rounds, np.ndarray):
-        return derive_key(seed, purpose, rounds)
-    halves = {round: divmod(derive_key(seed, purpose, round), 2**64)[::-1] for round in set(rounds.tolist())}
+        return derive_rng_key(seed, purpose, rounds)
+    halves = {round: divmod(derive_rng_key(seed, purpose, round), 2**64)[::-1] for round in set(rounds.tolist())}
     return np.array([halves[round] for round in rounds.tolist()], np.uint64).T[:, :, None]
 
 
@@ -76,7 +76,7 @@ def create_generator(seed: int, purpose: str, *numbers: int) -> np.random.Genera
     True
     """
     key: Any = _PhiloxKey(
-        derive_key(seed, purpose, *numbers)
+        derive_rng_key(seed, purpose, *numbers)
     )  # NumPy accepts any ISeedSequence, despite its type hints
     return np.random.Generator(np.random.Philox(key))
 
@@ -101,10 +101,10 @@ def _mix_bits(z: U64) -> U64:
     return z ^ (z >> np.uint64(31))
 
 
-def draw_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
+def draw_random_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     """Return 64 reproducible random bits for each index, such as (client, example), by hashing it with `key`.
 
-    `key` comes from `derive_key`. `coordinates` are arrays of non-negative integers that broadcast together. The result
+    `key` comes from `derive_rng_key`. `coordinates` are arrays of non-negative integers that broadcast together. The result
     at (i, j, ...) depends only on the key and on i, j, ...
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
@@ -126,7 +126,7 @@ def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float
     `coordinates` are integer index arrays that broadcast together. Each number depends only on `key` and its index.
     """
     # Keep 53 bits, as many as float64 holds exactly.
-    return (draw_bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return (draw_random_bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
 def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
@@ -135,7 +135,7 @@ def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArra
     PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
     arithmetic shift into a logical one.
 
-    >>> key, rows, columns = derive_key(1, "a"), np.array([0, 7]), np.arange(50)
+    >>> key, rows, columns = derive_rng_key(1, "a"), np.array([0, 7]), np.arange(50)
     >>> np.array_equal(draw_uniform_rows(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
     True
     """
@@ -144,7 +144,7 @@ def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArra
         return (z >> count) & ((1 << (64 - count)) - 1)
 
     high, golden, first, second = np.array([key >> 64, _GOLDEN, _MIX_1, _MIX_2], np.uint64).view(np.int64)
-    z = draw_bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
+    z = draw_random_bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
     z = (z ^ shifted(z, 30)) * first
     z = (z ^ shifted(z, 27)) * second
     return shifted(z ^ shifted(z, 31), 11).astype(np.float64) * 2.0**-53
@@ -157,7 +157,7 @@ def draw_permutations(
 
     Parameters
     ----------
-    key : the result of `derive_key` or `derive_round_keys`.
+    key : the result of `derive_rng_key` or `derive_round_rng_keys`.
     clients : (C,) client ids.
     counts : (C,) the length of each client's permutation.
     epoch : one epoch for all clients, or one per client (C,).
@@ -169,7 +169,7 @@ def draw_permutations(
     width = int(counts.max(initial=0))
     indices = np.arange(width, dtype=np.int64)
     # Use 63 bits, so that the largest value is free for the padding, which must sort last.
-    order = draw_bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
+    order = draw_random_bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), indices[None, :]) >> np.uint64(1)
     if (counts != width).any():
         order[indices[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
     return np.argsort(order, axis=1, kind="stable").astype(np.int64, copy=False)
@@ -201,28 +201,28 @@ class BernoulliThresholds:
 
 
 @dataclass(frozen=True, eq=False)
-class RoundUniforms:
+class PerClientUniformDraws:
     """One uniform random number per client for one round, from which Bernoulli participation is decided."""
 
     key: tuple[int, str, int]
     bits: npt.NDArray[np.uint32]
 
-    def is_below(self, thresholds: BernoulliThresholds) -> Mask:
+    def is_below_probability(self, thresholds: BernoulliThresholds) -> Mask:
         """Return a mask of the clients whose random number is below their probability: one Bernoulli draw each."""
         mask: Mask = self.bits < thresholds.whole
         ties = np.flatnonzero(self.bits == thresholds.whole)
         if ties.size:
             seed, purpose, round = self.key
             mask[ties] = (
-                draw_uniforms(derive_key(seed, f"{purpose}.close", round), ties)
+                draw_uniforms(derive_rng_key(seed, f"{purpose}.close", round), ties)
                 < np.broadcast_to(thresholds.rest, self.bits.shape)[ties]
             )
         return mask
 
 
 @lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
-def draw_round_uniforms(seed: int, purpose: str, round: int, size: int) -> RoundUniforms:
+def draw_uniform_per_client(seed: int, purpose: str, round: int, size: int) -> PerClientUniformDraws:
     """Draw one uniform random number for each of `size` clients in a round. The numbers do not depend on `size`."""
     raw = create_generator(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
     # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
-    return RoundUniforms((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])
+    return PerClientUniformDraws((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

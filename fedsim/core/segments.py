@@ -42,7 +42,7 @@ class ParameterRoles:
     The tensors of one role form a flat vector of their own: parameters first, then buffers, in the model's order.
 
     >>> segments = ParameterRoles(Layout(("body", "head"), ((2,), (1,))), private_names=frozenset({"head"}))
-    >>> segments.shared.names, segments.extract(np.array([1.0, 2.0, 3.0]), "private").tolist()
+    >>> segments.shared.names, segments.extract_params_by_role(np.array([1.0, 2.0, 3.0]), "private").tolist()
     (('body',), [3.0])
     """
 
@@ -69,11 +69,11 @@ class ParameterRoles:
         """Return whether a named parameter or buffer is `shared`, `private` or `frozen`."""
         return "frozen" if name in self.frozen_names else "private" if name in self.private_names else "shared"
 
-    def find_indices(self, *roles: Role) -> frozenset[int]:
+    def find_tensor_indices_by_role(self, *roles: Role) -> frozenset[int]:
         """Return the indices of the parameter tensors that have any of the given roles, such as `private`."""
         return frozenset[int]().union(*(self._indices_by_role[role] for role in roles))
 
-    def extract(self, whole: Rows, role: Role) -> Rows:
+    def extract_params_by_role(self, whole: Rows, role: Role) -> Rows:
         """From flat vectors of the full model, select the entries of the tensors with one role. This may return a view.
 
         The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).
@@ -82,7 +82,7 @@ class ParameterRoles:
             whole, [span.whole for span in self._ranges_by_role[role] if span.whole.start < whole.shape[-1]]
         )
 
-    def extract_buffers(self, buffers: Rows, role: Role) -> Rows:
+    def extract_buffers_by_role(self, buffers: Rows, role: Role) -> Rows:
         """From the model's flattened buffers, such as batch norm statistics, select the entries with one role.
 
         The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained). The result
@@ -92,7 +92,7 @@ class ParameterRoles:
         slices = [span.whole for span in self._ranges_by_role[role] if span.whole.start >= size]
         return _concatenate_slices(buffers, [slice(columns.start - size, columns.stop - size) for columns in slices])
 
-    def insert(self, whole: Rows, role: Role, part: Rows) -> None:
+    def insert_params_by_role(self, whole: Rows, role: Role, part: Rows) -> None:
         """Copy `part` into flat vectors of the full model, in place, at the positions of the tensors with one role.
 
         The role is shared (aggregated by the server), private (kept on each client) or frozen (not trained).

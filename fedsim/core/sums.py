@@ -51,7 +51,7 @@ _Rows = npt.NDArray[Any]
 
 
 @dataclass(frozen=True)
-class BatchContribution:
+class ClientBatchVectors:
     """The updates and stored vectors of a batch of C clients, ready to be added to the sums that the server needs.
 
     Attributes
@@ -86,7 +86,7 @@ class _AggregationRequest:
         """
         return buffers if self.of == BUFFERS else size
 
-    def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
+    def rescale_stored_updates(self, factors: Vector, clients: _Ids) -> Self:
         """Return a copy of this sum request in which each client's stored update is scaled by `factors` (N,).
 
         The factors adapt updates from earlier rounds to the current learning rate. `clients` holds the ids of the
@@ -94,7 +94,7 @@ class _AggregationRequest:
         """
         return self
 
-    def get_uniform_weight(self, *, coarse: bool) -> float | None:
+    def get_uniform_client_weight(self, *, coarse: bool) -> float | None:
         """Return the common weight if this request is an equally weighted sum of the participants' updates.
 
         The server can then derive the plain sum without requesting it. Return None for a weight of 0 and for any other
@@ -175,7 +175,7 @@ class LinearSum(_AggregationRequest):
         return self.stale is not None and self.of == DELTA
 
     @property
-    def cohort_memory_name(self) -> str | None:
+    def required_stored_vector_name(self) -> str | None:
         """The name of the vector that each participant must load from storage for this weighted sum, or None.
 
         For example, it is `delta` if the sum includes the participants' previous updates.
@@ -183,7 +183,7 @@ class LinearSum(_AggregationRequest):
         return self.of if self.stale is not None and self.over == "cohort" else None
 
     @property
-    def uploaded_vector(self) -> str | None:
+    def uploaded_vector_name(self) -> str | None:
         """The name of the vector that clients upload for this weighted sum, such as `delta` for their update.
 
         It is None if the vector needs no separate upload.
@@ -210,7 +210,7 @@ class LinearSum(_AggregationRequest):
         stale = None if self.stale is None else self.stale[places]
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
-    def rescale_stored(self, factors: Vector, clients: _Ids) -> LinearSum:
+    def rescale_stored_updates(self, factors: Vector, clients: _Ids) -> LinearSum:
         """Return a copy of this sum request in which each client's stored update is scaled by `factors` (N,).
 
         The factors adapt updates from earlier rounds to the current learning rate.
@@ -219,7 +219,7 @@ class LinearSum(_AggregationRequest):
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
-    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
+    def requests_same_result_as(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether `other` requests the same weighted sum of client updates, so it is computed only once.
 
         `coarse` is True if stored updates have less precision than float32.
@@ -231,7 +231,7 @@ class LinearSum(_AggregationRequest):
         mine, theirs = self.coefficients, other.coefficients
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
-    def get_uniform_weight(self, *, coarse: bool) -> float | None:
+    def get_uniform_client_weight(self, *, coarse: bool) -> float | None:
         """Return the nonzero weight that this sum gives to every participant's update, if all weights are equal.
 
         Return None if the weights differ, or if the sum uses anything other than the exact new updates.
@@ -245,26 +245,26 @@ class LinearSum(_AggregationRequest):
             else None
         )
 
-    def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
+    def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector | None:
         """Add the weighted updates (or other vectors) of a batch of clients to the running sum `total`, in place.
 
         A `total` of None counts as zero.
         """
         positions = terms.positions[self.over]
-        total = add_rows(
+        total = add_weighted_rows(
             total, self.fresh[positions], terms.get_rounded(self.of) if self.stored else terms.vectors[self.of]
         )
-        if self.stale is None or self.cohort_memory_name not in terms.memories:
+        if self.stale is None or self.required_stored_vector_name not in terms.memories:
             return total
         stored_at, rows = terms.memories[self.of]
-        return add_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
+        return add_weighted_rows(total, self.stale[positions[stored_at]], rows) if len(stored_at) else total
 
     def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
         """Add the weighted stored vectors, such as last updates, of this round's absent clients to a running sum.
 
         `rows` holds the vectors, and `places` the indices of their coefficients.
         """
-        return total if self.stale is None else add_rows(total, self.stale[places], rows)
+        return total if self.stale is None else add_weighted_rows(total, self.stale[places], rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
         """Compute this weighted sum of client vectors in one step, without splitting it over batches or workers.
@@ -296,7 +296,7 @@ class _InnerProductRequest(_AggregationRequest):
 
     of = DELTA
     over: ClassVar[Literal["cohort"]] = "cohort"
-    uploaded_vector: ClassVar[None] = None
+    uploaded_vector_name: ClassVar[None] = None
 
     @property
     def reads_stored_updates(self) -> bool:
@@ -304,7 +304,7 @@ class _InnerProductRequest(_AggregationRequest):
         return "h" in (self.one, self.other)
 
     @property
-    def cohort_memory_name(self) -> str | None:
+    def required_stored_vector_name(self) -> str | None:
         """`delta` if participants must load their previous update to compute these inner products, and else None."""
         return DELTA if self.reads_stored_updates else None
 
@@ -325,7 +325,7 @@ class _InnerProductRequest(_AggregationRequest):
         """Restrict this inner-product request to the participants at positions `places`, and return the copy."""
         return replace(self, weights=self.weights[places])
 
-    def rescale_stored(self, factors: Vector, clients: _Ids) -> Self:
+    def rescale_stored_updates(self, factors: Vector, clients: _Ids) -> Self:
         """Return a copy of this inner-product request in which stored updates are scaled by `factors` (N,).
 
         There is one factor per client. It adapts the client's previous update to the current learning rate.
@@ -333,13 +333,13 @@ class _InnerProductRequest(_AggregationRequest):
         power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
-    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
+    def requests_same_result_as(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether `other` requests the same weighted inner products of client updates as this request."""
         if not isinstance(other, type(self)) or {self.one, self.other} != {other.one, other.other}:
             return False
         return np.array_equal(self.weights, other.weights)
 
-    def _compute_batch_inner_products(self, batch: BatchContribution) -> tuple[_Ids, Vector]:
+    def _compute_batch_inner_products(self, batch: ClientBatchVectors) -> tuple[_Ids, Vector]:
         """Compute an inner product of updates, such as <new update, stored update>, for each client in a batch.
 
         The result is (positions in the batch, products).
@@ -388,7 +388,7 @@ class Dot(_InnerProductRequest):
         """
         return [self.one, self.other]
 
-    def add_batch(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
+    def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector | None:
         """Add each client's weighted inner product, such as its squared update norm, to the running sum `total`.
 
         `terms` holds the vectors of one batch of clients. The new sum is returned.
@@ -434,10 +434,10 @@ class ClientRows(_PerClientResultRequest):
 
     over: ClassVar[Literal["cohort"]] = "cohort"
     reads_stored_updates: ClassVar[bool] = False
-    cohort_memory_name: ClassVar[None] = None
+    required_stored_vector_name: ClassVar[None] = None
 
     @property
-    def uploaded_vector(self) -> str:
+    def uploaded_vector_name(self) -> str:
         """The name of the vector that clients upload for this request, such as `delta`."""
         return self.of
 
@@ -465,13 +465,13 @@ class ClientRows(_PerClientResultRequest):
         """Restrict this request for individual client updates to the participants at positions `places`."""
         return self if self.selected is None else ClientRows(self.selected[places], self.of)
 
-    def is_equivalent(self, other: SumRequest, *, coarse: bool) -> bool:
+    def requests_same_result_as(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether `other` requests the same individual vectors, such as updates, from the same clients."""
         if not isinstance(other, ClientRows) or self.serialized_fields != other.serialized_fields:
             return False
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
-    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
+    def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
         """Append the individual updates that the server requested from a batch of clients to the list `total`.
 
         Each selected client adds one row, which holds its update or the other vector that `of` names.
@@ -510,7 +510,7 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
         """The type and the two operands of this request for per-client inner products, as JSON values for a worker."""
         return ["dots", self.one, self.other]
 
-    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
+    def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
         """Append each client's weighted inner product, such as its squared update norm, to the list `total`.
 
         `terms` holds the vectors of one batch of clients.
@@ -529,7 +529,7 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
 
 
 @dataclass(frozen=True)
-class StoredRows(_PerClientResultRequest):
+class StoredUpdatesRequest(_PerClientResultRequest):
     """A request for the update that each client had stored before this round, with one row per client.
 
     The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
@@ -538,24 +538,24 @@ class StoredRows(_PerClientResultRequest):
     of = DELTA
     over: ClassVar[Literal["all memories"]] = "all memories"
     reads_stored_updates: ClassVar[bool] = True
-    cohort_memory_name: ClassVar[str] = DELTA
-    uploaded_vector: ClassVar[None] = None
+    required_stored_vector_name: ClassVar[str] = DELTA
+    uploaded_vector_name: ClassVar[None] = None
     coefficients: ClassVar[tuple[Vector, ...]] = ()
     serialized_fields: ClassVar[list[Any]] = ["stored"]
 
     @staticmethod
-    def split_result(result: Vector) -> tuple[_Ids, Vector]:
+    def split_ids_and_updates(result: Vector) -> tuple[_Ids, Vector]:
         """Split an array of rows (client id, stored update) into the ascending ids (k,) and the updates (k, d)."""
         return result[:, 0].astype(np.int64), result[:, 1:]
 
-    def select_clients(self, places: npt.NDArray[Any]) -> StoredRows:
+    def select_clients(self, places: npt.NDArray[Any]) -> StoredUpdatesRequest:
         """Return this request for all clients' stored updates unchanged, because it is the same for every worker.
 
         Other requests have per-client coefficients, which this method restricts to the clients of one node.
         """
         return self
 
-    def add_batch(self, total: Total, terms: BatchContribution) -> Total:
+    def add_client_batch(self, total: Total, terms: ClientBatchVectors) -> Total:
         """Append the previous updates of a batch of participants to `total`, the list that goes to the server."""
         positions, rows = terms.memories[DELTA]
         return self.add_absent_clients(total, terms.clients[positions], positions, rows)
@@ -572,21 +572,21 @@ class StoredRows(_PerClientResultRequest):
 
 SumRequest = LinearSum | Dot | ClientRows | ClientDots
 """A request that a strategy can make."""
-NodeRequest = SumRequest | StoredRows
+NodeRequest = SumRequest | StoredUpdatesRequest
 """A request that a node can receive."""
 
 
-def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:
+def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> NodeRequest:
     """Rebuild, on a worker, the server's request for a sum of client updates from its serialized form.
 
     `options` holds the request's `serialized_fields`, and `coefficients` yields its arrays of per-client weights.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
-    >>> restore_request(request.serialized_fields, iter(request.coefficients)).is_equivalent(request, coarse=True)
+    >>> deserialize_sum_request(request.serialized_fields, iter(request.coefficients)).requests_same_result_as(request, coarse=True)
     True
     """
     if options[0] == "stored":
-        return StoredRows()
+        return StoredUpdatesRequest()
     if options[0] == "rows":
         return ClientRows(next(coefficients) if options[1] else None, options[2])
     if options[0] == "dots":
@@ -597,13 +597,13 @@ def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> N
     return LinearSum(next(coefficients), next(coefficients) if stale else None, stored, of, over)
 
 
-def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
+def add_weighted_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
     """Add the sum of `rows` (C, d), weighted by `coefficients` (C,), to `total` in place, and return the total.
 
     The sum is computed in float64 on the device of `rows`. A `total` of None counts as zero. This saves allocating a
     zero vector, since most sums need only one call.
 
-    >>> add_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
+    >>> add_weighted_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
     array([31., 42.])
     """
     term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
@@ -642,7 +642,7 @@ class SumPlan:
     answered_by: Mapping[str, str]
     cohort_sum: tuple[str, float] | None
 
-    def split_by_requester(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
+    def split_rule_and_correction_sums(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
         """Split a round's sums of client vectors in two: for the aggregation rule, and for the drift correction."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
@@ -652,7 +652,7 @@ class SumPlan:
         return rule, correction
 
     @property
-    def needs_all_nodes(self) -> bool:
+    def needs_reply_from_every_node(self) -> bool:
         """Whether nodes without participants must also reply, because a sum covers all stored updates."""
         return any(request.over == "all memories" for request in self.requests.values())
 
@@ -681,7 +681,12 @@ def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: b
             continue
         request = original.to_float64()
         duplicate = next(
-            (other for other, planned in sent.items() if request.is_equivalent(planned, coarse=rounds_stored)), None
+            (
+                other
+                for other, planned in sent.items()
+                if request.requests_same_result_as(planned, coarse=rounds_stored)
+            ),
+            None,
         )
         source[name] = duplicate or name
         if duplicate is None:
@@ -689,7 +694,7 @@ def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: b
     if not needs_cohort_sum or size == 0:
         return SumPlan(sent, source, None)
     for name, planned in sent.items():
-        weight = planned.get_uniform_weight(coarse=rounds_stored)
+        weight = planned.get_uniform_client_weight(coarse=rounds_stored)
         if weight is not None:
             return SumPlan(sent, source, (name, 1.0 / weight))
     sent[COHORT_SUM] = LinearSum(np.ones(size))

@@ -91,7 +91,7 @@ class TrainingMethod:
         """
         return None
 
-    def count_scalars(self, client: Any) -> int | None:
+    def count_uploaded_scalars(self, client: Any) -> int | None:
         """Return how many scalars a client uploads if this training method sends scalars instead of a model update.
 
         Return None if the number is not known in advance.

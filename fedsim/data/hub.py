@@ -16,13 +16,13 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPathMarker, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import attach_reader
-from fedsim.data.lazy_datasets import index_datasets
+from fedsim.data.lazy import attach_lazy_example_reader
+from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
-from fedsim.data.reading.conversion import warn_if_rows_are_large
+from fedsim.data.reading.conversion import warn_if_decoded_dataset_is_large
 from fedsim.data.reading.dataframes import ColumnNames
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.plugins.dataset_cache import tracking_total_loaded_size
@@ -111,13 +111,15 @@ class Hub(DatasetConfig):
         if self.lazy:
             column_names = ColumnNames(label=self.labels, features=(self.features,))
             try:
-                rows, reader = index_datasets(splits, column_names, client_column, f"data.path: {name}")
+                rows, reader = prepare_datasets_for_lazy_loading(
+                    splits, column_names, client_column, f"data.path: {name}"
+                )
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
             data = hold_out_per_client(
                 partition(rows.arrays, name, divisor=1.0, class_names=rows.class_names), self.test_per_client, seed
             )
-            return attach_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
+            return attach_lazy_example_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with tracking_total_loaded_size():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
@@ -143,7 +145,7 @@ def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> A
 def _load_columns(table: Any, columns: dict[str, str]) -> dict[str, Array]:
     """Load columns of a Hugging Face dataset as NumPy arrays. `columns` maps each array's name to its column."""
     arrays, table = {}, table.with_format("numpy")
-    warn_if_rows_are_large(table.select_columns(list(dict.fromkeys(columns.values()))))
+    warn_if_decoded_dataset_is_large(table.select_columns(list(dict.fromkeys(columns.values()))))
     for key, column in columns.items():
         arrays[key] = np.asarray(table[column][:])
         if _is_image(table, column) and arrays[key].ndim == 4:

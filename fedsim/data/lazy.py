@@ -1,7 +1,7 @@
 """Lazy loading of client data: the targets and the partition are in memory, and features are read batch by batch.
 
 Partitions never look at features. So fedsim partitions row numbers in place of examples, with the same code as for
-arrays, and `attach_reader` then attaches the object that reads a row.
+arrays, and `attach_lazy_example_reader` then attaches the object that reads a row.
 
 Each read has a key that seeds its random transforms:
 
@@ -43,7 +43,7 @@ class ExampleReader(Protocol):
     def uses_global_generators(self) -> bool:
         """Whether reading runs user code that may use the global random generators of Python, NumPy or PyTorch."""
 
-    def batch_context(self) -> AbstractContextManager[Any]:
+    def batch_reading_context(self) -> AbstractContextManager[Any]:
         """Return a context manager that is entered while the examples of one batch are read from disk.
 
         A reader can use it to save and restore the global random generators once per batch.
@@ -52,7 +52,7 @@ class ExampleReader(Protocol):
     def read(self, row: int, key: int, *, training: bool) -> Array:
         """Return the features of example number `row`, or raise `ExampleError`. `key` seeds any random transforms."""
 
-    def describe_row(self, row: int) -> str:
+    def describe_example_location(self, row: int) -> str:
         """Return text that tells the user which example failed, such as `data.path` and an image's file name."""
 
 
@@ -90,7 +90,7 @@ class LazyArray:
         distinct, inverse = np.unique(rows, return_inverse=True)
         repeats = len(distinct) < rows.size
         wanted = distinct if repeats else rows.reshape(-1)
-        x = self.read(wanted, rng.draw_bits(rng.derive_key(self.seed, "lazy.fixed"), wanted), training=False)
+        x = self.read(wanted, rng.draw_random_bits(rng.derive_rng_key(self.seed, "lazy.fixed"), wanted), training=False)
         return (x[inverse.reshape(-1)] if repeats else x).reshape(*rows.shape, *self.example_shape)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
@@ -113,13 +113,13 @@ class LazyArray:
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
         """Read a batch of examples by row number and scale them. `keys` holds one random seed per example."""
         x = _allocate_aligned_array((len(rows), *self.example_shape), self.dtype)
-        with self.reader.batch_context():
+        with self.reader.batch_reading_context():
             for index, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
                 example = self._check_example(self.reader.read(row, key, training=training), row)
                 x[index] = np.moveaxis(example, -1, 0) if self.channels_last else example
                 if example.dtype.kind == "f" and not np.isfinite(x[index]).all():
                     raise ExampleError(
-                        f"{self.reader.describe_row(row)} contains NaN or infinite numbers; fix or remove it"
+                        f"{self.reader.describe_example_location(row)} contains NaN or infinite numbers; fix or remove it"
                     )
         # These float32 operations are those of `Partitioned`, so lazy and in-memory data are bitwise identical.
         if self.divisor != 1.0:
@@ -132,9 +132,11 @@ class LazyArray:
     def _check_example(self, example: Array, row: int) -> Array:
         if example.shape != self.read_shape:
             text = f"has shape {example.shape}, but the first example has {self.read_shape}; give all examples one size"
-            raise ExampleError(f"{self.reader.describe_row(row)} {text}")
+            raise ExampleError(f"{self.reader.describe_example_location(row)} {text}")
         if example.dtype.kind not in ("iub" if self.dtype == np.int64 else "fiub"):
-            raise ExampleError(f"{self.reader.describe_row(row)} has type {example.dtype}, but {self.dtype} is needed")
+            raise ExampleError(
+                f"{self.reader.describe_example_location(row)} has type {example.dtype}, but {self.dtype} is needed"
+            )
         return example
 
 
@@ -168,8 +170,8 @@ class LazyData(Partitioned):
         features, (count, steps, width) = self.features, positions.shape
         index = self.find_example_indices(clients, positions.reshape(count, -1))
         step_numbers = np.arange(first, first + steps)[:, None]
-        keys = rng.draw_bits(
-            rng.derive_key(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions
+        keys = rng.draw_random_bits(
+            rng.derive_rng_key(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions
         )
         used = (np.arange(width) < sizes[:, :, None]).reshape(-1)
         x = features.read(features.rows[index.reshape(-1)[used]], keys.reshape(-1)[used], training=True)
@@ -178,7 +180,7 @@ class LazyData(Partitioned):
         return Examples(x.reshape(count, steps * width, *features.example_shape), self.y[index])
 
 
-def create_row_numbers(start: int, stop: int) -> Ints:
+def create_row_number_placeholders(start: int, stop: int) -> Ints:
     """Return the row numbers from `start` to `stop` as an (n, 1) array of placeholder features.
 
     The placeholders are partitioned among the clients, so that the real features need not be loaded.
@@ -186,7 +188,7 @@ def create_row_numbers(start: int, stop: int) -> Ints:
     return np.arange(start, stop, dtype=np.int64)[:, None]
 
 
-def attach_reader(
+def attach_lazy_example_reader(
     numbered: Partitioned,
     reader: ExampleReader,
     seed: int,
@@ -210,7 +212,7 @@ def attach_reader(
     """
     assert numbered.test is not None
     rows, test_rows = (cast("Ints", x[:, 0]) for x in (numbered.x, numbered.test.x))
-    with reader.batch_context():
+    with reader.batch_reading_context():
         first = reader.read(int(rows[0]), 0, training=False)
     if first.dtype == np.uint8 and divisor is None and normalise != "channel":
         raise ScenarioError(

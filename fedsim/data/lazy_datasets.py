@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import FedsimError
-from fedsim.data.lazy import Array, ExampleError, create_row_numbers
+from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
 from fedsim.data.reading.conversion import (
     DatasetArrays,
     convert_dataset,
-    resolve_columns,
+    resolve_column_names,
     select_feature_columns,
     split_features_and_target,
 )
@@ -25,7 +25,7 @@ from fedsim.plugins.content_hash import as_array, is_huggingface_dataset, is_map
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import ModuleSource
 from fedsim.plugins.randomness import rejecting_unseeded_generators, restoring_global_generators, seed_generators
-from fedsim.plugins.reference import TransferredSources, resolve_object
+from fedsim.plugins.reference import TransferredSources, build_plugin_ref_from_object
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class DatasetReader:
         for kind in dict.fromkeys(
             type(part) for dataset in self.datasets for part in _iterate_nested_datasets(dataset)
         ):
-            code.update(resolve_object(kind).collect_sources() if kind is not HuggingFaceRows else {})
+            code.update(build_plugin_ref_from_object(kind).collect_sources() if kind is not HuggingFaceRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add_dataset(self, dataset: Any, targets: Array) -> dict[str, Array]:
@@ -96,10 +96,10 @@ class DatasetReader:
         self.targets.append(targets)
         self.starts.append(self.starts[-1] + len(targets))
         self.uses_global_generators |= not isinstance(dataset, HuggingFaceRows) or dataset.transformed
-        return {"x": create_row_numbers(*self.starts[-2:]), "y": targets}
+        return {"x": create_row_number_placeholders(*self.starts[-2:]), "y": targets}
 
     @contextmanager
-    def batch_context(self) -> Iterator[None]:
+    def batch_reading_context(self) -> Iterator[None]:
         """Save the global random generators while a batch is read with user code, and restore them afterward."""
         if not self.uses_global_generators:
             yield
@@ -122,16 +122,18 @@ class DatasetReader:
         except InvalidPluginError as error:
             raise ExampleError(f"{self.source}: {error}") from error
         except Exception as error:
-            raise ExampleError(f"{self.describe_row(row)} cannot be read: {format_error(error)}") from error
+            raise ExampleError(
+                f"{self.describe_example_location(row)} cannot be read: {format_error(error)}"
+            ) from error
         expected = self.targets[number][index]
         if not _are_targets_equal(y, np.asarray(expected)):
             raise ExampleError(
-                f"{self.describe_row(row)} now has the target {y!s:.60}, but had {expected!s:.60} before "
+                f"{self.describe_example_location(row)} now has the target {y!s:.60}, but had {expected!s:.60} before "
                 "training; make the dataset's `targets` match its items, and do not randomize the targets"
             )
         return x
 
-    def describe_row(self, row: int) -> str:
+    def describe_example_location(self, row: int) -> str:
         """Return the dataset's name and the item's index, as a prefix for error messages."""
         number, index = self._find_dataset_and_index(row)
         which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
@@ -142,7 +144,7 @@ class DatasetReader:
         return number, row - self.starts[number]
 
 
-def index_datasets(
+def prepare_datasets_for_lazy_loading(
     datasets: Any, columns: ColumnNames, client_column: str | None, source: str
 ) -> tuple[DatasetArrays, DatasetReader]:
     """Prepare a user's datasets for lazy loading: return their targets and row numbers, and a reader of the rows.
@@ -190,11 +192,11 @@ def _add_huggingface_dataset(
         client = None
     # A transform may create the feature columns, so they are looked up in a row.
     columns = replace(
-        resolve_columns(replace(columns, features=None, client=client), table.column_names, "a dataset"),
+        resolve_column_names(replace(columns, features=None, client=client), table.column_names, "a dataset"),
         features=columns.features,
     )
     if table.format["type"] != "custom":
-        resolve_columns(columns, table.column_names, "a dataset")
+        resolve_column_names(columns, table.column_names, "a dataset")
     rows = HuggingFaceRows(table, columns)
     if reader.datasets and isinstance(first := reader.datasets[0], HuggingFaceRows):
         if set(rows.names) != set(first.names):

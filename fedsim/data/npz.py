@@ -26,7 +26,7 @@ from fedsim.data.reading.arrays import (
     convert_to_channels_first,
     describe_nonfinite_value,
     detect_channels_last,
-    find_scale_problems,
+    find_unscaled_pixel_problems,
     partition_arrays,
 )
 from fedsim.data.reading.normalization import Normalization, normalize_data
@@ -102,7 +102,7 @@ class Npz(DatasetConfig):
             for name in ("x", "x_test"):
                 for text in check_image_layout(headers[name], name) if name in headers else ():
                     yield "layout", text
-        yield from find_scale_problems(headers, str(path)) if self.divide_by is None else ()
+        yield from find_unscaled_pixel_problems(headers, str(path)) if self.divide_by is None else ()
 
     def find_image_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the images seem to have their channels last."""

@@ -134,7 +134,7 @@ class Partitioned:
         return counts if clients is None else counts[clients]
 
 
-def build_partitioned(
+def build_partitioned_dataset(
     x: Features,
     y: TargetArray,
     owners: Ints,
@@ -193,7 +193,7 @@ def partition_examples(
     used = owners != NO_CLIENT
     if not used.all():
         train, owners = rows[used], owners[used]
-    return build_partitioned(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
+    return build_partitioned_dataset(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
 
 
 def _select_held_out_examples(x: Features, y: TargetArray, rows: Ints) -> tuple[Features, TargetArray]:
@@ -231,7 +231,7 @@ def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) ->
         return data
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
     is_train = np.zeros(len(owners), bool)
-    is_train[hold_out_within_clients(owners, fraction, seed, "test_per_client")] = True
+    is_train[select_train_indices_per_client(owners, fraction, seed, "test_per_client")] = True
     return split_client_test_sets(data, is_train)
 
 
@@ -256,7 +256,7 @@ def split_client_test_sets(
     return replace(data, order=order, offsets=offsets, own=build_index(~is_train if held_out is None else held_out))
 
 
-def hold_out_within_clients(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
+def select_train_indices_per_client(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
     """Hold out a `fraction` of each client's examples for testing, rounded down.
 
     Return the sorted indices of the remaining training examples.

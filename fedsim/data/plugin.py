@@ -18,10 +18,10 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.stored_input import is_stored_input
+from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import ExampleReader, attach_reader
-from fedsim.data.lazy_datasets import index_datasets
+from fedsim.data.lazy import ExampleReader, attach_lazy_example_reader
+from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
@@ -39,7 +39,7 @@ from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
     PluginConfig,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
     takes_any_keyword,
@@ -99,7 +99,7 @@ class CustomData(DatasetConfig, ABC):
         with running_user_code(str(self.plugin_ref.text), seed):
             data = to_client_data(self, self.plugin_ref, self.call_user_code(seed, folder), seed)
             empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
-        if len(empty_clients) and not is_stored_input():
+        if len(empty_clients) and not is_loading_saved_scenario():
             text = f"client {empty_clients[0]} has no examples to train on; leave it out"
             raise ScenarioError(f"data.dataset: {_describe_dataset_plugin(self.plugin_ref)}: {text}")
         return data
@@ -123,7 +123,9 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
     client_column = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _get_builtin_data_option(config, "lazy"):
-            rows, reader = index_datasets(returned, columns, client_column, f"data.dataset: {source}")
+            rows, reader = prepare_datasets_for_lazy_loading(
+                returned, columns, client_column, f"data.dataset: {source}"
+            )
             return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.collect_sources()), seed)
         returned, input_fields = pack_dict_inputs(returned, columns)
         if input_fields is not None:
@@ -164,7 +166,7 @@ def _partition_lazy_data(
     """Partition a custom dataset among the clients without loading its features, which are read on demand."""
     partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
     last = _get_builtin_data_option(config, "layout") == "channels_last"
-    return attach_reader(
+    return attach_lazy_example_reader(
         partitioned, reader, seed, divisor=config.divide_by, normalise=config.normalise, channels_last=last
     )
 
@@ -174,7 +176,7 @@ def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed
     if isinstance(data, Partitioned | QuadraticData):
         return data
     seeded = SeededClientData(data, seed)
-    if not is_stored_input():
+    if not is_loading_saved_scenario():
         seeded.check_repeatable(_describe_dataset_plugin(plugin_ref))
     return seeded
 
@@ -210,7 +212,7 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
     for option in fields(CustomData):
         used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_plugin_option_names(config))
-        if not used and not is_stored_input() and getattr(config, option.name) != option.default:
+        if not used and not is_loading_saved_scenario() and getattr(config, option.name) != option.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{option.name}: {text}")
     if config.normalise is None:
@@ -254,7 +256,7 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
     if config.clients is None and not isinstance(partition, Natural):
         text = "is required, because the examples have no client IDs; in Python, write"
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
-    if "test" in arrays and not isinstance(partition, Natural) and not is_stored_input():
+    if "test" in arrays and not isinstance(partition, Natural) and not is_loading_saved_scenario():
         text = "`test` marks the clients' local test rows, but there is no `client` array with client IDs"
         raise ScenarioError(f"data.dataset: {source}: {text}; for a global test set, give x_test and y_test")
     test_mask = _pop_client_test_mask(config, source, arrays)
@@ -305,11 +307,11 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         ):
             allowed = ", ".join(DATASET_ARGUMENTS)
             text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {allowed}"
-            raise build_mismatch_error(extension_point, plugin_ref, text)
+            raise build_invalid_plugin_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, argument_names = (), frozenset()
     else:
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
 
     def call_user_code(self: Any, seed: int, folder: str) -> Any:
         arguments = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}

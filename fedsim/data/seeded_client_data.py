@@ -19,11 +19,11 @@ from fedsim.plugins.content_hash import as_array
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.randomness import (
     UnseededError,
-    get_generator_states,
+    get_random_generator_states,
     rejecting_unseeded_generators,
     seeding_global_generators,
 )
-from fedsim.plugins.reference import attach_sources
+from fedsim.plugins.reference import attach_class_source_code
 
 Integers = npt.NDArray[np.int64]
 _NUM_CHECKED_CLIENTS = 16
@@ -37,7 +37,7 @@ class SeededClientData:
     """
 
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
-        self._data, self._key = data, rng.derive_key(seed, f"rows.{part}")
+        self._data, self._key = data, rng.derive_rng_key(seed, f"rows.{part}")
         # These may be properties that draw random numbers, so they are read once, while the data are loaded.
         test = getattr(data, "test", None)
         self.test = None if test is None else _as_examples(test, "test")
@@ -51,7 +51,7 @@ class SeededClientData:
 
     def __getstate__(self) -> dict[str, Any]:
         # A worker process needs the source of the user's class before it can unpickle the data.
-        return {**vars(self), "_data": attach_sources(self._data)}
+        return {**vars(self), "_data": attach_class_source_code(self._data)}
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return a batch of examples for each given client. An example always gets the same random augmentation."""
@@ -91,9 +91,9 @@ class SeededClientData:
     def _read_examples_and_detect_randomness(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call the user's `rows()` once. Return the examples, and whether the call used a global random generator."""
         with seeding_global_generators(self._key, 0):
-            before = get_generator_states()
+            before = get_random_generator_states()
             examples = self._read_examples_from_user_data(clients, positions)
-            return examples, get_generator_states() != before
+            return examples, get_random_generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
         """Reject data whose `rows()` uses randomness that fedsim cannot seed. `source` names the data in the error.

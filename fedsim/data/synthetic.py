@@ -13,9 +13,9 @@ import numpy.typing as npt
 from annotated_types import Ge
 
 from fedsim.core import Examples
-from fedsim.core.rng import derive_key, draw_bits, draw_uniforms
+from fedsim.core.rng import derive_rng_key, draw_random_bits, draw_uniforms
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, build_partitioned
+from fedsim.data.partitioned import Partitioned, build_partitioned_dataset
 from fedsim.data.partitions.assignment import Ints
 
 Floats = npt.NDArray[np.float64]
@@ -192,7 +192,7 @@ def generate_all_examples(data: SyntheticData) -> Partitioned:
         x[index], y[index] = rows.x[mask], rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
     assert data.test is not None
-    return build_partitioned(x, y, owners, data.num_clients, data.num_classes, test=(data.test.x, data.test.y))
+    return build_partitioned_dataset(x, y, owners, data.num_clients, data.num_classes, test=(data.test.x, data.test.y))
 
 
 def _draw_client_sizes(config: Synthetic, seed: int) -> Ints:
@@ -200,7 +200,7 @@ def _draw_client_sizes(config: Synthetic, seed: int) -> Ints:
     if not isinstance(config.examples, Lognormal):
         return np.full(config.clients, config.examples, np.int64)
     z = _compute_normal_quantiles()[
-        (draw_uniforms(derive_key(seed, "synthetic.size"), np.arange(config.clients)) * 2**16).astype(np.int64)
+        (draw_uniforms(derive_rng_key(seed, "synthetic.size"), np.arange(config.clients)) * 2**16).astype(np.int64)
     ]
     return np.floor(np.exp(config.examples.mean + config.examples.sigma * z)).astype(np.int64) + config.examples.min
 
@@ -226,7 +226,7 @@ def _generate_examples(
     """
     x = np.empty((*positions.shape, config.dimension), np.float32)
     y = np.empty(positions.shape, np.int64)
-    key = derive_key(seed, purpose)
+    key = derive_rng_key(seed, purpose)
     step = max(1, _BLOCK_ROWS // max(1, positions.shape[1]))
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
@@ -244,14 +244,16 @@ def _draw_client_means_and_classifiers(config: Synthetic, seed: int, clients: In
     size = (config.dimension + 1) * config.classes
     if config.iid:
         models = np.rint(
-            _draw_standard_normals(derive_key(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT
+            _draw_standard_normals(derive_rng_key(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT
         )
         return np.zeros((len(clients), config.dimension)), models.reshape(1, config.dimension + 1, config.classes)
-    centers = _draw_standard_normals(derive_key(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
+    centers = _draw_standard_normals(
+        derive_rng_key(seed, "synthetic.centers"), clients, 2
+    )  # u_k / alpha and B_k / beta
     means = config.beta * centers[:, 1:] + _draw_standard_normals(
-        derive_key(seed, "synthetic.mean"), clients, config.dimension
+        derive_rng_key(seed, "synthetic.mean"), clients, config.dimension
     )
-    models = np.rint(_draw_standard_normals(derive_key(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
+    models = np.rint(_draw_standard_normals(derive_rng_key(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
     models += np.rint(config.alpha * centers[:, :1] / _MODEL_UNIT)
     return means, models.reshape(len(clients), config.dimension + 1, config.classes)
 
@@ -284,7 +286,7 @@ def _draw_standard_normals(key: int, at: Any, size: int) -> Floats:
     `at` is an array of indices, or a tuple of such arrays that broadcast together.
     """
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
-    words = draw_bits(key, *coordinates, np.arange(-(-size // 4)))
+    words = draw_random_bits(key, *coordinates, np.arange(-(-size // 4)))
     quarters = np.ascontiguousarray(words).view(np.uint16)  # Each 64-bit word gives four draws.
     return _compute_normal_quantiles()[quarters[..., :size]]
 

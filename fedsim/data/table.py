@@ -12,9 +12,9 @@ import numpy as np
 from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.inputs import InputFile, InputPath, hash_input, resolve_path
+from fedsim.core.config.inputs import InputFile, InputPath, hash_input_file, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
+from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPoolPartition
@@ -22,7 +22,7 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.data.reading.legacy_table_reader import read_as_release_0_2
+from fedsim.data.reading.legacy_table_reader import read_table_as_in_version_0_2
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.table_columns import (
     MAX_NUMERIC_CATEGORIES,
@@ -32,12 +32,12 @@ from fedsim.data.reading.table_columns import (
     MissingValuePolicy,
     ParsedTable,
     TableParser,
-    has_few_values,
-    is_nearly_unique,
+    has_few_distinct_values,
+    has_mostly_distinct_values,
 )
 from fedsim.data.reading.table_encoding import EncodedTable, encode_features
 from fedsim.data.reading.table_file import open_table
-from fedsim.data.reading.table_texts import attach_texts
+from fedsim.data.reading.table_texts import attach_text_columns
 from fedsim.data.reading.targets import find_target_warnings
 from fedsim.tabular.cells import Dialect
 from fedsim.tabular.decoding import is_text_encoding
@@ -172,14 +172,14 @@ class Table(DatasetConfig):
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
         try:
-            if not is_stored_input():
+            if not is_loading_saved_scenario():
                 self._parse_table(folder)
         except ColumnError as error:
             yield error.key, error.message
 
     def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels."""
-        if self.divide_by is not None or self.normalise is not None or is_stored_input():
+        if self.divide_by is not None or self.normalise is not None or is_loading_saved_scenario():
             return
         try:
             columns = [
@@ -210,7 +210,7 @@ class Table(DatasetConfig):
                 count = len(np.unique(label.values))
                 # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
                 has_gaps = count > MAX_NUMERIC_CATEGORIES and np.ptp(label.values) > 2 * count
-                if label.has_decimals or has_gaps or is_nearly_unique(count, len(label.values)):
+                if label.has_decimals or has_gaps or has_mostly_distinct_values(count, len(label.values)):
                     text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
             if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
@@ -240,7 +240,7 @@ class Table(DatasetConfig):
         ------
         ScenarioError : a file cannot be read, or its columns cannot be used.
         """
-        if began_in_old_release():
+        if is_loading_run_from_old_release():
             return self._load_as_release_0_2(seed, folder)
         table = self._parse_table(folder)
         if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
@@ -251,7 +251,7 @@ class Table(DatasetConfig):
             ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
         if self.text_columns:
             columns = dict(zip(self.text_columns, table.features, strict=True))
-            return attach_texts(split, columns, table.label.name, ids, self.max_length)
+            return attach_text_columns(split, columns, table.label.name, ids, self.max_length)
         x, encodings = encode_features(table.features, split.order, impute=self.missing == "impute")
         assert split.test is not None, "`partition_arrays` always holds out a test set"
         divisor = self.divide_by or 1.0
@@ -277,8 +277,8 @@ class Table(DatasetConfig):
         dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
         features = self._listed_feature_names or self.features
         options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
-        hashes = [hash_input(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
-        identity = repr((paths, hashes, dialect, self.decimal, options, is_stored_input()))
+        hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
+        identity = repr((paths, hashes, dialect, self.decimal, options, is_loading_saved_scenario()))
         table = _last_parsed.get(identity)
         if table is None:
             _last_parsed.clear()
@@ -324,7 +324,7 @@ class Table(DatasetConfig):
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
         columns = ColumnNames(self.label, self._listed_feature_names or None, self.client)
-        arrays, is_regression = read_as_release_0_2(resolve_path(self.path, folder), columns)
+        arrays, is_regression = read_table_as_in_version_0_2(resolve_path(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":
             texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
@@ -354,7 +354,7 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
     # Whole numbers that are written as 1.0 may be classes that were saved as floats, or a rounded measurement.
     if answers is not None:
         return answers != "classes"
-    return not has_few_values(len(np.unique(label.values)), len(label.values))
+    return not has_few_distinct_values(len(np.unique(label.values)), len(label.values))
 
 
 def _convert_read_error(error: ReadError, main: Path) -> ColumnError:

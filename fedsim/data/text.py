@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
+from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.token_windows import Ints, WindowSplitter, encode_characters
@@ -83,7 +83,7 @@ class Text(DatasetConfig):
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path)
-        if self.client is not None and self.client not in text and not is_stored_input():
+        if self.client is not None and self.client not in text and not is_loading_saved_scenario():
             raise ScenarioError(
                 f"data.client: the separator {self.client!r} does not occur in {path}; write any line break in it "
                 "as '\\n'"
@@ -118,7 +118,7 @@ class Text(DatasetConfig):
 def _read_text(path: Path) -> str:
     """Return the text of a file, with Unix line breaks."""
     try:
-        if began_in_old_release():  # Release 0.2 kept a byte order mark as a token.
+        if is_loading_run_from_old_release():  # Release 0.2 kept a byte order mark as a token.
             return path.read_bytes().decode("utf-8").replace("\r\n", "\n")
         text = decode(read_bytes(path), path)
     except (ReadError, OSError, UnicodeDecodeError) as error:

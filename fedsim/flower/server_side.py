@@ -24,7 +24,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
-from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
+from fedsim.backends.grid import FIRST_NODE_ID, FixedNodeSetGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
@@ -194,9 +194,9 @@ class ServerAppStrategy(RuleStrategy):
             # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
             self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
         assert self.state is not None, "the first call initializes the state"
-        self._task = self.choose_tasks(server_round).get(0)
+        self._task = self.build_node_training_tasks(server_round).get(0)
         config["server-round"] = server_round
-        content = RecordDict({"arrays": self._model.to_record(self.state.params), "config": config})
+        content = RecordDict({"arrays": self._model.to_array_record(self.state.params), "config": config})
         ids = {client: node for node, client in self._client_of_node.items()}
         clients = [] if self._task is None else self._task.clients.tolist()
         return [Message(content, dst_node_id=ids[client], message_type=MessageType.TRAIN) for client in clients]
@@ -214,7 +214,9 @@ class ServerAppStrategy(RuleStrategy):
             deltas, problems = {}, dict.fromkeys(self._task.clients.tolist(), "did not answer")
             for reply in messages:
                 client = self._client_of_node[reply.metadata.src_node_id]
-                trained, problem = (None, reply.error.reason) if reply.has_error() else model.read_reply(reply.content)
+                trained, problem = (
+                    (None, reply.error.reason) if reply.has_error() else model.read_model_from_reply(reply.content)
+                )
                 if trained is None:
                     problems[client] = str(problem)
                 else:
@@ -229,7 +231,7 @@ class ServerAppStrategy(RuleStrategy):
             node_replies = [self._node.train(replace(self._task, crashed=failures))]
         self.step(server_round, node_replies)
         assert self.state is not None, "`step` sets the state"
-        return model.to_record(self.state.params), aggregate_metricrecords(
+        return model.to_array_record(self.state.params), aggregate_metricrecords(
             valid_contents, NUM_EXAMPLES_KEY
         ) if valid_contents else None
 
@@ -247,7 +249,9 @@ class ServerAppStrategy(RuleStrategy):
         """Refresh which clients are connected to the Flower server, and give each new Flower node a client id."""
         node_ids, count = sorted(grid.get_node_ids()), self.population.num_clients
         last_change = time.monotonic()
-        wait = wait and not isinstance(grid, FixedGrid)  # On fedsim's own grids, a missing node is absent on purpose.
+        wait = wait and not isinstance(
+            grid, FixedNodeSetGrid
+        )  # On fedsim's own grids, a missing node is absent on purpose.
         while wait and len(node_ids) < count and (not node_ids or time.monotonic() - last_change < CONNECTION_WAIT_S):
             time.sleep(POLL_INTERVAL_S)
             current_ids = sorted(grid.get_node_ids())
@@ -266,7 +270,7 @@ def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: i
 
     This is the node's index if fedsim simulates the nodes, and otherwise the lowest unused id.
     """
-    if isinstance(grid, FixedGrid):
+    if isinstance(grid, FixedNodeSetGrid):
         return node - FIRST_NODE_ID
     return next(number for number in range(count) if number not in taken.values())
 
@@ -304,7 +308,7 @@ class _ModelLayout:
         flat: Parameters = np.concatenate(parts)
         return flat
 
-    def read_reply(self, content: RecordDict) -> tuple[Parameters | None, str]:
+    def read_model_from_reply(self, content: RecordDict) -> tuple[Parameters | None, str]:
         """Read a client's trained model from its reply. Return (model, ""), or (None, reason) if it is invalid."""
         records = list(content.array_records.values())
         if len(records) != 1:
@@ -321,7 +325,7 @@ class _ModelLayout:
             else (None, "the reply's arrays are not finite (they contain NaN or infinity)")
         )
 
-    def to_record(self, params: Parameters) -> ArrayRecord:
+    def to_array_record(self, params: Parameters) -> ArrayRecord:
         """Convert a flat vector to the model's arrays, in their original order and dtypes."""
         starts = np.cumsum([0, *(int(np.prod(shape)) for shape in self._shapes.values())]).tolist()
         slices = {name: params[starts[k] : starts[k + 1]] for k, name in enumerate(self._shapes)}

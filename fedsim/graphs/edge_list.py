@@ -9,10 +9,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.tabular.cells import Dialect, find_matching_columns, list_parse_candidates, read_cells
-from fedsim.tabular.errors import raise_problems
+from fedsim.tabular.cells import Dialect, find_matching_columns, list_table_format_candidates, read_cells
+from fedsim.tabular.errors import raise_if_file_has_problems
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells, normalize_column_name
-from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
+from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank_row
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""
@@ -45,7 +45,7 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
             edges.append(ids)
         else:
             problems.append(Problem(str(path), line, 1, "", message))
-    raise_problems(path, problems)
+    raise_if_file_has_problems(path, problems)
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
@@ -56,7 +56,7 @@ def _read_edge_rows(path: Path) -> list[Record]:
     """
     sheets = [
         [(line, fields) for line, cells in candidate.records() if (fields := _clean_edge_row_cells(cells))]
-        for candidate in list_parse_candidates(path, Dialect(delimiter=ANY_DELIMITER))
+        for candidate in list_table_format_candidates(path, Dialect(delimiter=ANY_DELIMITER))
     ]
     rows = max(sheets, key=lambda sheet: sum(bool(_ID.fullmatch(fields[0])) for _, fields in sheet))
     # Titles and the header have no number among their first two fields.
@@ -74,7 +74,7 @@ def _read_edge_rows(path: Path) -> list[Record]:
 
 
 def _clean_edge_row_cells(cells: list[str]) -> list[str]:
-    if is_blank(cells) or cells[0].startswith(("#", "```")):
+    if is_blank_row(cells) or cells[0].startswith(("#", "```")):
         return []
     fields = drop_trailing_empty_cells([cell.strip() for cell in cells])
     return drop_trailing_empty_cells([*fields[:-1], fields[-1].removesuffix("{}")])

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
-from fedsim.core.config.inputs import hash_input, iterate_input_files
+from fedsim.core.config.inputs import hash_input_file, iterate_input_files
 from fedsim.core.contracts import Ids
 
 if TYPE_CHECKING:
@@ -51,11 +51,11 @@ class Graph:
         """For each client, the number of neighbors to which it sends its model in gossip training."""
         return np.bincount(self.senders, minlength=self.num_clients)
 
-    def select_arcs(self, mask: npt.NDArray[np.bool_]) -> Graph:
+    def select_edges(self, mask: npt.NDArray[np.bool_]) -> Graph:
         """Return the subgraph with only the directed edges that a boolean mask selects."""
         return Graph(self.num_clients, self.receivers[mask], self.senders[mask])
 
-    def count_components(self) -> int:
+    def count_connected_components(self) -> int:
         """Return the number of connected components, ignoring the direction of arcs."""
         import networkx as nx
 
@@ -125,7 +125,7 @@ class Topology(ABC):
         number = round if self.is_time_varying else 0
         # Hash the input files here only if the caller has not done so.
         input_hash = world.input_hash or "".join(
-            hash_input(file).sha256 for file in iterate_input_files(self, world.folder)
+            hash_input_file(file).sha256 for file in iterate_input_files(self, world.folder)
         )
         return _draw_graph(self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected)
 
@@ -143,9 +143,9 @@ def _draw_graph(
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):
         # networkx passes the seed to NumPy's legacy generator, which takes 32 bits.
-        graph = topology.draw(world, rng.derive_key(seed, "topology", number, attempt) & 0xFFFFFFFF)
-        if allow_disconnected or graph.count_components() <= 1:
+        graph = topology.draw(world, rng.derive_rng_key(seed, "topology", number, attempt) & 0xFFFFFFFF)
+        if allow_disconnected or graph.count_connected_components() <= 1:
             return graph
-    parts = graph.count_components()
+    parts = graph.count_connected_components()
     text = f"this {topology.kind} graph is disconnected: it falls into {parts} parts; give it more edges"
     raise ScenarioError(text)

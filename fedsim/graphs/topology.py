@@ -12,7 +12,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.tagged import Tagged
+from fedsim.core.config.tagged import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed, build_undirected, from_networkx
 
@@ -323,5 +323,5 @@ AnyTopology = Annotated[
     | OnePeerExponential
     | RandomMatching
     | TimeVaryingRegular,
-    Tagged("kind"),
+    TaggedConfigUnion("kind"),
 ]

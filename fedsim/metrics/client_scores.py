@@ -42,7 +42,7 @@ class ClientScores:
     rounds_absent: Vector
     probabilities: Vector | None
 
-    def get_included_values(self, kind: str) -> Vector:
+    def get_scores_of_included_clients(self, kind: str) -> Vector:
         """Return the score of each client, with NaN for the clients that are excluded from the summary statistics.
 
         `kind` selects the evaluated model: `client` (the global model), `personal` or `last_seen`.
@@ -51,7 +51,7 @@ class ClientScores:
 
     def to_vectors(self) -> Vectors:
         """Return the scores as named arrays for the database. They are float32, because there may be many clients."""
-        arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_included_values(kind) for kind in self.values}
+        arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_scores_of_included_clients(kind) for kind in self.values}
         arrays |= {ABSENCE: self.rounds_absent} | (
             {} if self.probabilities is None else {PROBABILITY: self.probabilities}
         )
@@ -73,12 +73,12 @@ class ClientScores:
         return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))
 
 
-def group_by_absence(values: Vector, absence: Vector) -> dict[range, float]:
+def average_by_rounds_absent(values: Vector, absence: Vector) -> dict[range, float]:
     """Average a per-client score over clients that have been absent for a similar number of rounds.
 
     The bins are 0, 1, 2-3, 4-7, ... rounds since the client last took part. NaN is ignored.
 
-    >>> group_by_absence(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
+    >>> average_by_rounds_absent(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
     {range(0, 1): 0.9, range(2, 4): 0.6}
     """
     known = np.isfinite(values) & np.isfinite(absence)

@@ -15,7 +15,7 @@ from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
 )
@@ -47,7 +47,7 @@ def _build_sink_plugin_config(extension_point: ExtensionPoint, plugin_ref: Plugi
     if not callable(target) or not (
         callable(getattr(target, "open", None)) or callable(getattr(target, "write", None))
     ):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     options, named = read_plugin_options(extension_point, plugin_ref, without=("run_folder",))
 
     def open_sink(self: Any, run_folder: Path) -> Any:
@@ -105,10 +105,10 @@ class MetricsConfig:
             except ScenarioError as error:
                 yield "store", str(error).removeprefix("metrics.store: ")
         if self.service is not None:
-            from fedsim.metrics.sinks.remote import parse_address
+            from fedsim.metrics.sinks.remote import parse_service_url
 
             try:
-                parse_address(self.service)
+                parse_service_url(self.service)
             except ScenarioError as error:
                 yield "service", str(error).removeprefix("metrics.service: ")
         elif self.token_env is not None:
@@ -125,6 +125,6 @@ class MetricsConfig:
 
         opened = [sink.open(run_folder) for sink in self.sinks]
         if self.service is not None:
-            token = remote.read_token(self.token_env)
+            token = remote.read_access_token(self.token_env)
             opened.append(remote.HttpSink(self.service, run_folder / remote.SERVICE_SPOOL_FILE, token=token))
         return opened

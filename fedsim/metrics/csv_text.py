@@ -10,10 +10,10 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def escape_formula(text: str) -> str:
+def escape_spreadsheet_formula(text: str) -> str:
     """Escape a text field so that a spreadsheet does not treat it as a formula. Do not use it for numbers.
 
-    >>> escape_formula("=1+1"), escape_formula("fedavg")
+    >>> escape_spreadsheet_formula("=1+1"), escape_spreadsheet_formula("fedavg")
     ("'=1+1", 'fedavg')
     """
     guarded = f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) else text
@@ -22,10 +22,10 @@ def escape_formula(text: str) -> str:
 
 
 def escape_text_cells(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return a copy of a table with all text cells and column names escaped by `escape_formula`."""
+    """Return a copy of a table with all text cells and column names escaped by `escape_spreadsheet_formula`."""
 
     def cell(value: object) -> object:
-        return escape_formula(value) if isinstance(value, str) else value
+        return escape_spreadsheet_formula(value) if isinstance(value, str) else value
 
     texts = {name: frame[name].map(cell) for name in frame.columns if frame[name].dtype.kind not in "biuf"}
     return frame.assign(**texts).rename(columns=cell)

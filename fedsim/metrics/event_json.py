@@ -23,10 +23,10 @@ EVENT_TYPES: dict[str, type[Event]] = {
 }
 
 
-def to_json(event: Event) -> str:
+def event_to_json(event: Event) -> str:
     """Encode an event of a run as one line of JSON.
 
-    >>> to_json(RolledBack(run="a", round=3, wall_time=0.0))
+    >>> event_to_json(RolledBack(run="a", round=3, wall_time=0.0))
     '{"event":"RolledBack","run":"a","round":3,"wall_time":0.0}'
     """
     content: dict[str, Any] = {"event": type(event).__name__}
@@ -38,8 +38,8 @@ def to_json(event: Event) -> str:
     return json.dumps(content, allow_nan=False, separators=(",", ":"))
 
 
-def from_json(text: str | bytes) -> Event:
-    """Decode an event written by `to_json`. Raises ValueError for any other input."""
+def event_from_json(text: str | bytes) -> Event:
+    """Decode an event written by `event_to_json`. Raises ValueError for any other input."""
     return event_from_dict(json.loads(text))
 
 

@@ -192,12 +192,12 @@ class Metric:
         return self.unit in _COUNT_UNITS
 
     @property
-    def is_summable(self) -> bool:
+    def is_summable_over_rounds(self) -> bool:
         """Whether it makes sense to sum the metric over rounds. This holds for bytes and for wall-clock times."""
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
 
-def define_tagged_metric(
+def define_multi_valued_metric(
     name: str,
     unit: str,
     meaning: str,
@@ -281,7 +281,7 @@ def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     )
     bounds: Any = {"signed": metric.can_be_negative, "most": metric.largest_possible_value}
     return tuple(
-        define_tagged_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
+        define_multi_valued_metric(metric_name, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
         for metric_name, text, title in variants
     )
 

@@ -19,14 +19,14 @@ RUN_INFO_FILE = ".run.json"
 """The file in a run folder that records what is being run and where it was started."""
 
 
-class StartFolders(NamedTuple):
+class FoldersAtRunStart(NamedTuple):
     """The working directory and the run folder at the start of a run, both absolute."""
 
     working: str
     run: str
 
     @classmethod
-    def read(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
+    def read(cls, run_folder: Path, home: Path | None = None) -> FoldersAtRunStart:
         """Read the working directory and the run folder that were recorded when the run started.
 
         If there is no record, return the current ones. `home` is the final location of the run folder, if the run is
@@ -41,11 +41,11 @@ class StartFolders(NamedTuple):
 
 def resolve_output_path(path: str, run_folder: Path) -> Path:
     """Return the absolute form of an output `path` from a run's scenario, such as a log or checkpoint folder."""
-    start = StartFolders.read(run_folder)
-    return locate_moved_path(resolve_path(path, start.working), start.run, run_folder)
+    start = FoldersAtRunStart.read(run_folder)
+    return locate_moved_output_path(resolve_path(path, start.working), start.run, run_folder)
 
 
-def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
+def locate_moved_output_path(path: Path, before: str, run_folder: Path) -> Path:
     """Return the current location of an output file or folder, which may have moved together with the run folder.
 
     `before` is the run folder's location when `path` was recorded. If the run folder has moved, return the path at the
@@ -58,7 +58,7 @@ def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
     return Path(relocated) if os.path.exists(relocated) else path
 
 
-def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = None) -> str:
+def resolve_run_database_address(run_folder: Path, given: str | None, home: Path | None = None) -> str:
     """Return the address of a run's results database: an absolute file path or the URL of a server.
 
     `given` is the scenario's `metrics.store`. If it is None, the database is `fedsim.db` in the folder `home` or next
@@ -68,11 +68,11 @@ def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = N
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = get_sqlite_file(parse_store_address(given, StartFolders.read(run_folder).working))
+    file = get_sqlite_file(parse_store_address(given, FoldersAtRunStart.read(run_folder).working))
     return given if file is None else str(resolve_output_path(str(file), run_folder))
 
 
-def locate_summary_store(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
+def locate_database_from_summary(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
     from fedsim.metrics.address import get_sqlite_file, parse_store_address
 
@@ -82,5 +82,5 @@ def locate_summary_store(run_folder: Path, summary: Mapping[str, Any]) -> str | 
     file = get_sqlite_file(parse_store_address(address))
     if file is None:
         return address
-    current = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
+    current = locate_moved_output_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
     return str(current) if current.is_file() else None

@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
-from fedsim.metrics.registry import check_registered
+from fedsim.metrics.registry import check_metrics_registered
 from fedsim.metrics.sinks.base import Sink
-from fedsim.plugins.errors import locate_error
+from fedsim.plugins.errors import locate_error_in_user_code
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +44,12 @@ class Recorder:
         """
         # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
-            check_registered(event.values)
+            check_metrics_registered(event.values)
             self._known.update(event.values)
         for thread in self._threads:
             thread.put(event)
 
-    def discard_after(self, run: str, round: int) -> None:
+    def discard_rounds_after(self, run: str, round: int) -> None:
         """Notify all sinks (destinations for metrics) that the run has returned to the checkpoint of round `round`.
 
         The sinks receive a `RolledBack` event after all earlier events, and discard the later rounds.
@@ -63,7 +63,7 @@ class Recorder:
         False if a sink did not finish in time.
         """
         deadline = time.monotonic() + timeout_s
-        barriers = [thread.add_barrier() for thread in self._threads]
+        barriers = [thread.add_flush_marker() for thread in self._threads]
         return all(barrier.wait(max(0.0, deadline - time.monotonic())) for barrier in barriers)
 
     def close(self, timeout_s: float = 10.0) -> bool:
@@ -102,7 +102,7 @@ class _SinkThread:
         if self._queue.qsize() >= MAX_BATCH_EVENTS:
             self._wake_up.set()
 
-    def add_barrier(self) -> threading.Event:
+    def add_flush_marker(self) -> threading.Event:
         passed = threading.Event()
         if self._stopped:
             passed.set()
@@ -172,7 +172,7 @@ class _SinkThread:
             self._disabled = True
         except Exception as error:  # a sink must never stop a run
             self._disabled = True
-            location = locate_error(error)  # the file and line in a custom sink
+            location = locate_error_in_user_code(error)  # the file and line in a custom sink
             sink_name = f"{self._sink.display_name} ({location})" if location else self._sink.display_name
             log.warning("%s failed and is disabled for the rest of the run: %s", sink_name, error)
             log.debug("traceback of the failed sink", exc_info=error)

@@ -130,10 +130,10 @@ def check_metric_name(name: str, *others: str) -> str | None:
     return f"{name!r} is not a metric{did_you_mean(name, candidates)}"
 
 
-def find_ranking_problem(name: str) -> str | None:
+def explain_unrankable_metric(name: str) -> str | None:
     """Return an error message if runs cannot be ranked by this metric, else None.
 
-    >>> find_ranking_problem("params_norm")
+    >>> explain_unrankable_metric("params_norm")
     'params_norm cannot be used to rank runs, because neither higher nor lower is better; choose another metric'
     """
     metric = get_metric_definition(name)
@@ -203,14 +203,14 @@ def get_metric_bounds(name: str) -> tuple[float, float]:
     return -inf if metric.signed else 0.0, metric.most
 
 
-def check_target_range(name: str, target: float) -> str | None:
+def check_target_in_metric_range(name: str, target: float) -> str | None:
     """Return an error message if `target` is outside the metric's range, else None.
 
-    >>> check_target_range("test_accuracy", 90)
+    >>> check_target_in_metric_range("test_accuracy", 90)
     'test_accuracy is a fraction between 0 and 1, so it never reaches 90'
-    >>> check_target_range("test_loss", -1)
+    >>> check_target_in_metric_range("test_loss", -1)
     'test_loss is never below 0, so it never reaches -1'
-    >>> check_target_range("test_accuracy", 0.9)
+    >>> check_target_in_metric_range("test_accuracy", 0.9)
     """
     low, high = get_metric_bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:
@@ -222,7 +222,7 @@ def check_target_range(name: str, target: float) -> str | None:
     return None
 
 
-def check_registered(names: Iterable[str]) -> None:
+def check_metrics_registered(names: Iterable[str]) -> None:
     """Raise AssertionError if one of the names is not a registered metric."""
     for name in names:
         metric = METRICS.get(name)
@@ -290,10 +290,10 @@ def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str]
     )
 
 
-def describe_direction(name: str) -> str:
+def describe_better_direction(name: str) -> str:
     """Return a title suffix that says whether higher or lower values of a metric are better, or "" if neither.
 
-    >>> describe_direction("test_accuracy"), describe_direction("params_norm")
+    >>> describe_better_direction("test_accuracy"), describe_better_direction("params_norm")
     ('; higher is better', '')
     """
     better = get_metric_or_placeholder(name).better

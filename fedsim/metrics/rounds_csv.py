@@ -94,7 +94,7 @@ class RoundsCsv:
         self._size = len(text.getvalue().encode())
         self.last_written_round = keep
 
-    def restore_if_missing(self) -> bool:
+    def rewrite_file_if_missing(self) -> bool:
         """Write rounds.csv again if it was removed or replaced during the run, and return whether that was necessary.
 
         Raises

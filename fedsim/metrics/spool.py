@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.metrics.event_json import from_json, to_json
+from fedsim.metrics.event_json import event_from_json, event_to_json
 from fedsim.metrics.events import Event
-from fedsim.system.files import sync_folder
-from fedsim.system.filesystems import has_shared_locks
+from fedsim.system.files import fsync_folder
+from fedsim.system.filesystems import supports_cross_machine_locks
 from fedsim.system.portable import lock_file
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ def _encode_spool_file_header(store: str) -> bytes:
     return json.dumps({"spool": SPOOL_FORMAT.version, "store": store}, separators=(",", ":")).encode() + b"\n"
 
 
-def read_header(line: bytes, path: Path) -> dict[str, Any]:
+def parse_spool_file_header(line: bytes, path: Path) -> dict[str, Any]:
     """Parse the first line of a file of undelivered events (a spool). Return {} if it is not a complete header.
 
     Raises
@@ -56,7 +56,7 @@ def read_header(line: bytes, path: Path) -> dict[str, Any]:
 class Spool:
     """A file that buffers a run's events until the database or service can receive them.
 
-    Any thread may call `append`, but only one thread at a time may call `deliver`.
+    Any thread may call `append`, but only one thread at a time may call `deliver_buffered_events`.
     """
 
     def __init__(self, path: str | Path, store: str = "") -> None:
@@ -75,11 +75,11 @@ class Spool:
         """Return the address of the database or service that the buffered events are for, or '' if it is unknown."""
         with open(self.path, "rb") as file:
             first = file.readline()
-        return str(read_header(first, self.path).get("store", ""))
+        return str(parse_spool_file_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
         """Append a run's undelivered events to the buffer file, and flush it to disk. On OSError, none is appended."""
-        content = "".join(to_json(event) + "\n" for event in events).encode()
+        content = "".join(event_to_json(event) + "\n" for event in events).encode()
         with self._mutex:
             file = self._open_and_lock_file(create=True)
             end = os.lseek(file, 0, os.SEEK_END)
@@ -93,7 +93,7 @@ class Spool:
                 os.ftruncate(file, end)  # a full disk may have taken half a line
                 raise
 
-    def deliver(self, write: Callable[[Sequence[Event]], None]) -> int:
+    def deliver_buffered_events(self, write: Callable[[Sequence[Event]], None]) -> int:
         """Pass a run's buffered events to the callback `write` in order, then remove the buffer file.
 
         Return the number of events.
@@ -127,7 +127,11 @@ class Spool:
         if self._file is not None:
             return self._file
         # Without locks, the lock file of the run folder is the only sign that the spool's owner may still be writing.
-        if not self._store and not has_shared_locks(self.path.parent) and self.path.with_name(".lock").exists():
+        if (
+            not self._store
+            and not supports_cross_machine_locks(self.path.parent)
+            and self.path.with_name(".lock").exists()
+        ):
             raise BlockingIOError("the run that wrote this file of undelivered events may still be running")
         new = create and not self.path.exists()
         file = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
@@ -137,9 +141,9 @@ class Spool:
             if not self.path.exists() or os.fstat(file).st_ino != self.path.stat().st_ino:
                 raise BlockingIOError("another process has just delivered the events in this file and removed it")
             if new:
-                sync_folder(self.path.parent)  # the file's name must survive a power cut, too
+                fsync_folder(self.path.parent)  # the file's name must survive a power cut, too
             with open(self.path, "rb") as reader:
-                read_header(reader.readline(), self.path)
+                parse_spool_file_header(reader.readline(), self.path)
             _trim_unfinished_line(file)
         except BaseException:
             os.close(file)
@@ -166,7 +170,7 @@ class Spool:
     def _decode_event_lines(self, lines: Sequence[bytes]) -> Iterator[Event]:
         for line in lines:
             try:
-                yield from_json(line)
+                yield event_from_json(line)
             except ValueError as error:
                 invalid_file = self.path.with_suffix(".unreadable")
                 log.warning(

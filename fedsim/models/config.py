@@ -13,7 +13,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Parameters
 from fedsim.models.initialization import InitScheme, WeightsFile, draw_initial_parameters
 from fedsim.models.lora import Lora, find_lora
-from fedsim.models.lora.factors import get_factor_suffix
+from fedsim.models.lora.factors import get_factor_name_suffix
 
 if TYPE_CHECKING:
     from torch import nn
@@ -103,7 +103,7 @@ class Model(ABC):
         """
         lora = find_lora(self)
         private = None if lora is None else lora.method_implementation.private_factor
-        return () if private is None else (f"*{get_factor_suffix(private)}",)
+        return () if private is None else (f"*{get_factor_name_suffix(private)}",)
 
     @property
     def min_image_side(self) -> int:

@@ -96,7 +96,7 @@ class HuggingFace(CustomModel):
         ScenarioError : the model does not exist or cannot be downloaded.
         """
         known = self.snapshot
-        if known is not None and (known.commit is None or known.is_complete()):
+        if known is not None and (known.commit is None or known.are_all_files_present()):
             return known
         # A worker on another machine downloads the commit that the main process found.
         revision = self.revision if known is None else known.commit

@@ -15,7 +15,7 @@ from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
     takes_any_keyword,
@@ -48,7 +48,7 @@ class _CustomModelAcceptingKwargs(CustomModel):
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `model: {name: ...}` from a user's callable or module."""
     if not callable(plugin_ref.target):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     is_instance = _is_torch_module_instance(plugin_ref.target)
     options, argument_names = (
         ((), frozenset[str]())
@@ -59,10 +59,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def build_module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
-        from fedsim.models.modules.tied_weights import find_shared_memory
+        from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
 
         if is_instance:
-            if groups := find_shared_memory(plugin_ref.target):
+            if groups := find_tensors_sharing_memory(plugin_ref.target):
                 raise PluginError(
                     f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory (tied weights), "
                     "and this tie would be lost when fedsim copies the module; pass the class or a function that "

@@ -34,7 +34,7 @@ class AdaptiveLrScheduler:
 
     One instance serves a group of clients that train together in one round, with one tensor row per client.
 
-    For every step, call `compute_factors`, take the step, scale it with `scale_steps`, and call `update_factors`.
+    For every step, call `compute_lr_multipliers`, take the step, scale it with `scale_optimizer_step_per_client`, and call `update_lr_multipliers`.
     Clients that have finished their steps must be the last rows.
     """
 
@@ -44,7 +44,7 @@ class AdaptiveLrScheduler:
         self._previous: Tensor | None = None
         self._server_update: Tensor | None = None
 
-    def compute_factors(self, gradients: Sequence[Tensor]) -> Tensor:
+    def compute_lr_multipliers(self, gradients: Sequence[Tensor]) -> Tensor:
         """Return the factor by which FedHyper scales each client's learning rate in the next local step.
 
         `gradients` holds the gradients of that step.
@@ -54,7 +54,7 @@ class AdaptiveLrScheduler:
         if isinstance(self._settings, MultiplicativeLrSettings):
             count, device = len(gradients[0]), gradients[0].device
             return torch.ones(count, dtype=torch.float64, device=device) if self._rates is None else self._rates[:count]
-        flat = torch.cat([flatten_to_rows(gradient).double() for gradient in gradients], dim=1)
+        flat = torch.cat([flatten_to_one_row_per_client(gradient).double() for gradient in gradients], dim=1)
         if self._rates is None or self._previous is None:
             self._rates = torch.full((len(flat),), self._first_factor, dtype=torch.float64, device=flat.device)
         else:
@@ -70,7 +70,7 @@ class AdaptiveLrScheduler:
         self._previous = flat
         return self._rates / self._first_factor  # the round's learning rate already includes the first factor
 
-    def update_factors(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
+    def update_lr_multipliers(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Adapt FedHyper's multiplier of each client's learning rate, given the local step that was just taken.
 
         This has an effect only with `MultiplicativeLrSettings`. `before` holds the parameters before the step, and
@@ -80,7 +80,9 @@ class AdaptiveLrScheduler:
 
         if not isinstance(self._settings, MultiplicativeLrSettings):
             return
-        step = torch.cat([flatten_to_rows(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1)
+        step = torch.cat(
+            [flatten_to_one_row_per_client(new - old).double() for old, new in zip(before, weights, strict=True)], dim=1
+        )
         if self._rates is None or self._previous is None or self._server_update is None:
             # As in the authors' code, the first step changes nothing, and the server's update takes its place.
             self._server_update = torch.as_tensor(self._settings.server_update, dtype=torch.float64, device=step.device)
@@ -95,12 +97,12 @@ class AdaptiveLrScheduler:
         self._rates, self._previous = rates.clamp(1.0 / self._settings.bound, self._settings.bound), step
 
 
-def flatten_to_rows(stacked: Tensor) -> Tensor:
+def flatten_to_one_row_per_client(stacked: Tensor) -> Tensor:
     """Flatten a tensor whose first axis is the client into a matrix with one row per client."""
     return stacked.flatten(1) if stacked.ndim > 1 else stacked.unsqueeze(1)
 
 
-def scale_steps(before: Sequence[Tensor], weights: Sequence[Tensor], factor: Tensor) -> None:
+def scale_optimizer_step_per_client(before: Sequence[Tensor], weights: Sequence[Tensor], factor: Tensor) -> None:
     """Multiply each client's last optimizer step by that client's `factor`, by changing `weights` in place.
 
     `before` holds the parameters before the step, and `weights` the parameters after it.

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import Mask, derive_key, draw_uniforms
+from fedsim.core.rng import Mask, derive_rng_key, draw_uniforms
 
 
 @dataclass(frozen=True, eq=False)
@@ -133,5 +133,5 @@ def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:
 
     This uses the transform of Box and Muller (1958).
     """
-    radius, angle = (draw_uniforms(derive_key(seed, "devices.jitter", round), clients, part) for part in (0, 1))
+    radius, angle = (draw_uniforms(derive_rng_key(seed, "devices.jitter", round), clients, part) for part in (0, 1))
     return np.asarray(np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle), dtype=np.float64)

@@ -10,12 +10,12 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.participation.distributions import (
     Probabilities,
     ProbabilityDistribution,
+    check_one_probability_per_client,
     check_probabilities,
-    check_probabilities_for_clients,
 )
 from fedsim.participation.modulations import AnyModulation
 from fedsim.participation.modulations.config import Modulation
@@ -26,7 +26,7 @@ from fedsim.participation.select import ClientSelection
 class Participation(ABC):
     """Base class for the options of a participation process, which decides which clients take part in each round.
 
-    A subclass sets `kind` to its name in a scenario and implements `build_base_process`. The method `process` builds
+    A subclass sets `kind` to its name in a scenario and implements `build_unmodified_process`. The method `process` builds
     that process and applies `modulate` and `select` to it.
 
     For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
@@ -62,16 +62,16 @@ class Participation(ABC):
         >>> len(Uniform(size=3).process(EnvironmentInfo(seed=0, num_clients=10)).cohort(1))
         3
         """
-        for key, message in self.find_modifier_problems(world):
+        for key, message in self.find_modulate_and_select_problems(world):
             raise ScenarioError(f"participation.{key}: {message}")
-        base = self.build_base_process(world)
+        base = self.build_unmodified_process(world)
         if isinstance(self.modulate, Modulation):
             base = self.modulate.apply_to(
                 base, world
             )  # This comes first: the server samples from the available clients
         return self.select.apply_to(base, world) if isinstance(self.select, ClientSelection) else base
 
-    def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the participation process without time-varying probabilities (`modulate`) or sampling (`select`).
 
         Raise ScenarioError if an option is invalid.
@@ -84,7 +84,7 @@ class Participation(ABC):
         return False
 
     @property
-    def has_modifiers(self) -> bool:
+    def has_modulation_or_selection(self) -> bool:
         """Whether time-varying probabilities (`modulate`) or client sampling (`select`) are configured."""
         return isinstance(self.modulate, Modulation) or isinstance(self.select, ClientSelection)
 
@@ -102,7 +102,7 @@ class Participation(ABC):
         """
         yield from ()
 
-    def find_modifier_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+    def find_modulate_and_select_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the client sampling or the time-varying probabilities are invalid.
 
         `select` must not sample more clients than exist, and `modulate` must be applicable to their probabilities.
@@ -113,13 +113,13 @@ class Participation(ABC):
         if isinstance(self.modulate, Modulation) and self.modulate.needs_probabilities:
             yield from self._check_time_varying_pattern(self.modulate, world)
 
-    def find_population_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+    def find_client_count_problems(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for options that do not fit the client count or participation probabilities.
 
         The checks include the time-varying pattern (`modulate`) and client sampling (`select`).
         """
         yield from self.find_problems_in(world)
-        yield from self.find_modifier_problems(world)
+        yield from self.find_modulate_and_select_problems(world)
 
     def _check_time_varying_pattern(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a time-varying pattern does not fit the participation probabilities.
@@ -127,7 +127,7 @@ class Participation(ABC):
         Probabilities that are drawn from a distribution are checked later, when the run starts.
         """
         try:
-            process = self.build_base_process(world)
+            process = self.build_unmodified_process(world)
         except ScenarioError:  # Another check reports this error.
             return
         if process.probabilities is not None and isinstance(
@@ -162,10 +162,10 @@ class ParticipationWithProbabilities(Participation):
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a list of probabilities does not have one entry per client."""
-        yield from check_probabilities_for_clients(self.probabilities, world)
+        yield from check_one_probability_per_client(self.probabilities, world)
 
 
-def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+def prefix_error_keys(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     """Prefix the key of each validation error with its parent section, for example `size` -> `select.size`.
 
     The errors are (key, error message) pairs, and `key` names the parent section.
@@ -173,7 +173,7 @@ def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[t
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
-def build_child_environment(
+def build_nested_process_environment(
     world: EnvironmentInfo, index: int, first: int = 0, size: int | None = None
 ) -> EnvironmentInfo:
     """Return the seed and clients for one of the processes inside a combined process such as `groups`.
@@ -185,7 +185,7 @@ def build_child_environment(
     counts = world.label_counts
     return replace(
         world,
-        seed=derive_key(world.seed, "participation.part", index),
+        seed=derive_rng_key(world.seed, "participation.part", index),
         num_clients=size,
         label_counts=None if counts is None else lambda: np.asarray(counts())[first : first + size],
     )

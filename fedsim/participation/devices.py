@@ -90,7 +90,7 @@ class Devices(TracksExplicitKeys):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for device options that are invalid regardless of the number of clients."""
-        explicit = {name for name in _SPEEDS if self.was_set(name)}
+        explicit = {name for name in _SPEEDS if self.was_key_set_by_user(name)}
         if len(explicit) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
             explicit = set()
         for name in _SPEEDS:
@@ -139,11 +139,11 @@ class Devices(TracksExplicitKeys):
         repeated[first_rows] = False
         problems = [
             *find_unknown_clients(table, world.num_clients),
-            *table.build_row_problems(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
+            *table.build_invalid_row_errors(repeated, "client", lambda row: f"{clients[row]:g} is listed twice"),
         ]
         for name in _SPEEDS:
-            problems += table.build_row_problems(table.columns[name] <= 0, name, lambda row: "must be positive")
-        table.raise_problems(problems)
+            problems += table.build_invalid_row_errors(table.columns[name] <= 0, name, lambda row: "must be positive")
+        table.raise_if_rows_invalid(problems)
         missing = np.setdiff1d(np.arange(world.num_clients), clients.astype(np.int64))
         if missing.size:
             raise ScenarioError(

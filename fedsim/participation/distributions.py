@@ -16,7 +16,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.tagged import Tagged
+from fedsim.core.config.tagged import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
 
@@ -131,7 +131,7 @@ class UniformProbabilities(ProbabilityDistribution):
 
 
 AnyProbabilityDistribution = Annotated[
-    LabelDirichlet | TwoLevelProbabilities | BetaProbabilities | UniformProbabilities, Tagged("law")
+    LabelDirichlet | TwoLevelProbabilities | BetaProbabilities | UniformProbabilities, TaggedConfigUnion("law")
 ]
 Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | AnyProbabilityDistribution
 
@@ -170,7 +170,7 @@ def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str
         )
 
 
-def check_probabilities_for_clients(probabilities: Probabilities, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+def check_one_probability_per_client(probabilities: Probabilities, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a list of participation probabilities does not have one entry per client."""
     if not isinstance(probabilities, ProbabilityDistribution) and np.ndim(probabilities) == 1:
         length = np.size(np.asarray(probabilities))

@@ -12,7 +12,7 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.contracts import Ids
-from fedsim.core.rng import Mask, derive_key, draw_uniforms
+from fedsim.core.rng import Mask, derive_rng_key, draw_uniforms
 
 Fault = Literal["crash", "message_loss", "nan"]
 FAULTS: tuple[Fault, ...] = ("crash", "message_loss", "nan")
@@ -57,7 +57,7 @@ class Faults:
         masks: dict[Fault, Mask] = {}
         for kind in FAULTS:
             masks[kind] = healthy & (
-                draw_uniforms(derive_key(seed, f"faults.{kind}"), round, clients) < getattr(self, kind)
+                draw_uniforms(derive_rng_key(seed, f"faults.{kind}"), round, clients) < getattr(self, kind)
             )
             healthy &= ~masks[kind]
         return masks

@@ -45,7 +45,7 @@ class FittedProcess:
     errors: Mapping[str, float]
 
 
-def fit_markov(available: AvailabilityMatrix) -> FittedProcess:
+def fit_markov_availability(available: AvailabilityMatrix) -> FittedProcess:
     """Fit one two-state Markov chain to the availability of all clients, by maximum likelihood given the first round.
 
     A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
@@ -65,7 +65,7 @@ def fit_markov(available: AvailabilityMatrix) -> FittedProcess:
     return FittedProcess(config, yaml, {"p": p_error, "activation": return_error})
 
 
-def fit_cyclic(available: AvailabilityMatrix) -> FittedProcess:
+def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedProcess:
     """Fit a periodic availability pattern to a trace, choosing the period that reproduces the trace best.
 
     For each period, all clients get a window of the observed mean length, each at its best offset. The error is the
@@ -106,7 +106,7 @@ def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tup
     return float((available.sum() - best.sum()) / (rounds * clients)), window
 
 
-def fit_sine(available: AvailabilityMatrix) -> FittedProcess:
+def fit_sine_availability(available: AvailabilityMatrix) -> FittedProcess:
     """Fit a sine wave to the share of available clients in each round t, by least squares.
 
     The model is p (a sin(2 pi t / P) + 1 - a), with peak probability p, amplitude a and period P. Given P, it is linear
@@ -149,9 +149,9 @@ def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, floa
 
 
 FIT_FUNCTIONS: Mapping[str, Callable[[AvailabilityMatrix], FittedProcess]] = {
-    "markov": fit_markov,
-    "cyclic": fit_cyclic,
-    "sine": fit_sine,
+    "markov": fit_markov_availability,
+    "cyclic": fit_cyclic_availability,
+    "sine": fit_sine_availability,
 }
 
 
@@ -179,7 +179,7 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
     else:
         table = read_table(path, ("client", "start_s", "end_s"))
-        table.raise_problems([])
+        table.raise_if_rows_invalid([])
         clients = max(int(table.columns["client"].max()) + 1, 1)
         Trace(file=str(path.absolute()), round_s=1.0).process(EnvironmentInfo(0, clients))  # reports every invalid line
         times = np.concatenate([table.columns["start_s"], table.columns["end_s"]])
@@ -197,7 +197,7 @@ def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[A
     ), f"{rounds:,} rounds of {round_s:g} s"
 
 
-def fit_process(kind: str, available: AvailabilityMatrix) -> FittedProcess:
+def fit_process_to_trace(kind: str, available: AvailabilityMatrix) -> FittedProcess:
     """Fit a `markov`, `cyclic` or `sine` participation process to a trace. Raise ScenarioError if that fails."""
     if kind not in FIT_FUNCTIONS:
         raise ScenarioError(f"--kind: must be one of {', '.join(FIT_FUNCTIONS)}, got {kind!r}")

@@ -43,19 +43,19 @@ def get_round_probabilities(process: ParticipationProcess, round: int) -> Vector
     return probabilities
 
 
-def are_periods_independent(periods: list[int | None]) -> bool:
+def are_periodic_patterns_uncorrelated(periods: list[int | None]) -> bool:
     """Return whether participation patterns with these periods (in rounds) are uncorrelated over time.
 
     If so, their mean probabilities can be multiplied. This holds if the periods are pairwise coprime, or if at most one
     pattern varies.
 
-    >>> are_periods_independent([1, 20, 7])
+    >>> are_periodic_patterns_uncorrelated([1, 20, 7])
     True
-    >>> are_periods_independent([20, 15])
+    >>> are_periodic_patterns_uncorrelated([20, 15])
     False
-    >>> are_periods_independent([1, None, 1])
+    >>> are_periodic_patterns_uncorrelated([1, None, 1])
     True
-    >>> are_periods_independent([20, None])
+    >>> are_periodic_patterns_uncorrelated([20, None])
     False
     """
     known = [period for period in periods if period is not None]

@@ -14,7 +14,7 @@ from fedsim.participation.config import Participation
 from fedsim.plugins.errors import PluginError, running_user_code, wrap_user_method
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
 )
@@ -24,7 +24,7 @@ GUARDED_METHODS = ("find_problems", "find_problems_in", "explain_no_participants
 
 
 @dataclass(frozen=True, eq=False)
-class CustomProcess:
+class CustomParticipationProcess:
     """Wraps a user-defined participation process and validates the client IDs and probabilities that it returns."""
 
     num_clients: int
@@ -103,7 +103,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     elif inspect.isroutine(target):
         options, world_parameters = read_plugin_options(extension_point, plugin_ref, without=("world",))
         if not world_parameters:
-            raise build_mismatch_error(
+            raise build_invalid_plugin_error(
                 extension_point,
                 plugin_ref,
                 "is a function, so it must take `world` and return an object with cohort(round)",
@@ -111,7 +111,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
         options, world_parameters = (), frozenset()
     else:
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     method = "cohort" if callable(getattr(target, "cohort", None)) else "process"
     expected = ("round",) if method == "cohort" else ("world",)
     if not inspect.isroutine(target):
@@ -119,21 +119,21 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
     location, is_factory = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
 
-    def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
+    def process(self: Any, world: EnvironmentInfo) -> CustomParticipationProcess:
         world = _reduce_seed_to_63_bits(world)
         with running_user_code(str(plugin_ref.text), world.seed):
             arguments = dict.fromkeys(world_parameters, world)
-            inner = target(**arguments, **self.options()) if is_factory else plugin_ref.copy_target()
+            inner = target(**arguments, **self.options()) if is_factory else plugin_ref.copy_plugin_object()
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: must return an object with cohort(round)")
-        return CustomProcess(world.num_clients, inner, str(plugin_ref.text), location, world.seed)
+        return CustomParticipationProcess(world.num_clients, inner, str(plugin_ref.text), location, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
         methods = {
             "process": Participation.process,
-            "build_base_process": _wrap_user_process_builder(target, plugin_ref),
+            "build_unmodified_process": _wrap_user_process_builder(target, plugin_ref),
         }
         return build_plugin_config(
             extension_point, plugin_ref, "kind", target, methods=methods, wrapped_methods=GUARDED_METHODS
@@ -144,7 +144,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "kind",
         Participation,
         options=options,
-        methods={"build_base_process": process},
+        methods={"build_unmodified_process": process},
         replaceable_keys=("modulate", "select"),
     )
 
@@ -155,12 +155,14 @@ def _reduce_seed_to_63_bits(world: EnvironmentInfo) -> EnvironmentInfo:
 
 
 def _wrap_user_process_builder(target: Any, plugin_ref: PluginRef) -> Any:
-    user_method = target.build_base_process if target.process is Participation.process else target.process
+    user_method = target.build_unmodified_process if target.process is Participation.process else target.process
     build, location = wrap_user_method(user_method, str(plugin_ref.text)), plugin_ref.location
 
-    def process(self: Any, world: EnvironmentInfo) -> CustomProcess:
+    def process(self: Any, world: EnvironmentInfo) -> CustomParticipationProcess:
         world = _reduce_seed_to_63_bits(world)
-        return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), location, world.seed)
+        return CustomParticipationProcess(
+            world.num_clients, build(self, world), str(plugin_ref.text), location, world.seed
+        )
 
     return process
 
@@ -173,7 +175,7 @@ def _check_method_signature(
         inspect.signature(method).bind(*([None] if isinstance(plugin_ref.target, type) else []), *arguments)
     except TypeError:
         signature = inspect.signature(method)
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"defines {name}{signature}, but fedsim calls it with ({', '.join(arguments)})"
         ) from None
 

@@ -14,9 +14,9 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.graphs.topology import EdgeList
-from fedsim.participation.config import Participation, build_child_environment
+from fedsim.participation.config import Participation, build_nested_process_environment
 from fedsim.participation.distributions import ProbabilityDistribution, resolve_probabilities
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.all_of import AllOf
@@ -46,10 +46,10 @@ def make_cohort_sampler(
     ScenarioError : the process replays a fixed history.
     """
     _reject_fixed_schedules(config)
-    fixed_config = freeze_per_run_draws(config, world)
+    fixed_config = freeze_run_level_randomness(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
-        seed = derive_key(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
+        seed = derive_rng_key(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
         participants = fixed_config.process(replace(world, seed=seed)).cohort(round)
         return participants if faults is None else faults.remove_failed_clients(seed, round, participants)
 
@@ -67,7 +67,9 @@ def _reject_fixed_schedules(config: Participation) -> None:
             _reject_fixed_schedules(part)
 
 
-def freeze_per_run_draws(config: Participation, world: EnvironmentInfo, *, chained: bool = False) -> Participation:
+def freeze_run_level_randomness(
+    config: Participation, world: EnvironmentInfo, *, chained: bool = False
+) -> Participation:
     """Return a copy of a participation config from which the probe can resample cohorts by changing the seed.
 
     Values that are drawn once per run (the clients' probabilities and random graphs) are replaced with constants.
@@ -87,24 +89,27 @@ def freeze_per_run_draws(config: Participation, world: EnvironmentInfo, *, chain
             else config
         )
     if isinstance(config, Separation):
-        return replace(config, of=freeze_per_run_draws(config.of, build_child_environment(world, 0), chained=True))
+        return replace(
+            config, of=freeze_run_level_randomness(config.of, build_nested_process_environment(world, 0), chained=True)
+        )
     if isinstance(config, Walk):
         graph = config.topology.get_graph(world, 0)
         once = graph.receivers < graph.senders
         pairs = np.stack([graph.receivers[once], graph.senders[once]], axis=1).tolist()
         return replace(config, topology=EdgeList(pairs=tuple(map(tuple, pairs))))
     if isinstance(config, Groups):
-        inner = config.build_child_environments(world)
+        inner = config.build_environment_per_group(world)
         parts = (
-            freeze_per_run_draws(group.process, w, chained=chained)
+            freeze_run_level_randomness(group.process, w, chained=chained)
             for group, w in zip(config.groups, inner, strict=True)
         )
         groups = (replace(group, process=part) for group, part in zip(config.groups, parts, strict=True))
         return replace(config, groups=tuple(groups))
     if isinstance(config, AllOf):
-        inner = config.build_child_environments(world)
+        inner = config.build_environment_per_process(world)
         parts = (
-            freeze_per_run_draws(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True)
+            freeze_run_level_randomness(part, w, chained=chained)
+            for part, w in zip(config.processes, inner, strict=True)
         )
         return replace(config, processes=tuple(parts))
     return config
@@ -112,7 +117,7 @@ def freeze_per_run_draws(config: Participation, world: EnvironmentInfo, *, chain
 
 def get_independent_probabilities(config: Participation, world: EnvironmentInfo) -> Vector | None:
     """Return each client's participation probability if clients take part independently of each other, else None."""
-    if config.has_modifiers:
+    if config.has_modulation_or_selection:
         return None
     if isinstance(config, Full):
         return np.ones(world.num_clients)
@@ -129,7 +134,7 @@ def is_independent_bernoulli(config: Participation) -> bool:
     >>> is_independent_bernoulli(AllOf(processes=(Full(), Markov(probabilities=0.5))))
     False
     """
-    if config.has_modifiers:
+    if config.has_modulation_or_selection:
         return False
     if isinstance(config, AllOf):
         return all(map(is_independent_bernoulli, config.processes))

@@ -11,7 +11,7 @@ from annotated_types import Ge
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import derive_key, draw_uniforms
+from fedsim.core.rng import derive_rng_key, draw_uniforms
 from fedsim.participation import periodicity
 
 
@@ -29,21 +29,21 @@ class ClientSelection:
     how: Literal["uniform"] = "uniform"
     """The sampling method. With `uniform`, every subset of the available clients is equally likely."""
 
-    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> SelectedProcess:
+    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> ClientSamplingProcess:
         """Wrap a participation process so that the server samples `size` of its available clients in each round."""
-        return SelectedProcess(world.seed, process, self.size)
+        return ClientSamplingProcess(world.seed, process, self.size)
 
 
 def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: int) -> Ids:
     """Return a seeded uniform sample of `size` client IDs in ascending order, or all IDs if there are no more."""
     if len(available) <= size:
         return available
-    numbers = draw_uniforms(derive_key(seed, purpose, round), available)
+    numbers = draw_uniforms(derive_rng_key(seed, purpose, round), available)
     return np.sort(available[np.argsort(numbers, kind="stable")[:size]])
 
 
 @dataclass(frozen=True, eq=False)
-class SelectedProcess:
+class ClientSamplingProcess:
     """Samples `size` clients uniformly from those that another participation process makes available.
 
     With the same seed, a larger size selects the same clients and more.

@@ -61,7 +61,7 @@ class ParticipationSimulator:
     count_extra_bytes: Callable[[int], tuple[int, int] | None] = lambda round: (0, 0)
     _last: RoundAttendance | None = field(default=None, init=False, repr=False)
 
-    def compute_attendance(self, round: int) -> RoundAttendance:
+    def compute_round_attendance(self, round: int) -> RoundAttendance:
         """Return the selected clients of a round and which of them replied in time. The last result is cached."""
         if self._last is None or self._last.round != round:
             scheduled, arrivals = self.process.cohort(round), None
@@ -82,13 +82,13 @@ class ParticipationSimulator:
         """Return a running hash of the clients selected in the first `rounds` rounds, for resuming a run."""
         return compute_running_hash(self.process, rounds)
 
-    def add_to_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
+    def add_round_to_schedule_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
         """Add a round's selected clients to the running hash of the schedule. Client failures do not change it."""
         running.update(attendance.scheduled)
 
     def get_participants(self, round: int) -> Ids:
         """Return the sorted IDs of the clients whose updates the server accepts in a round."""
-        return self.compute_attendance(round).participants
+        return self.compute_round_attendance(round).participants
 
 
 def count_local_steps(work: LocalTrainingConfig, data: ClientData) -> Ids:
@@ -128,9 +128,9 @@ class ScheduleHash:
 
     def update(self, cohort: Ids) -> None:
         """Add the IDs of the next round's participants to the running hash of the participation schedule."""
-        self.add_bytes(pack_cohort_bits(cohort, self.num_clients).tobytes())
+        self.add_encoded_round(pack_cohort_bits(cohort, self.num_clients).tobytes())
 
-    def add_bytes(self, encoded: bytes) -> None:
+    def add_encoded_round(self, encoded: bytes) -> None:
         """Add one round's participants, already encoded as bytes, to the running hash of the participation schedule."""
         self._digest.update(encoded)
 
@@ -153,10 +153,10 @@ def compute_running_hash(process: ParticipationProcess, rounds: int) -> Schedule
 
     Examples
     --------
-    >>> from fedsim.participation.processes.full import FullProcess
-    >>> running = compute_running_hash(FullProcess(3), 1)
+    >>> from fedsim.participation.processes.full import FullParticipationProcess
+    >>> running = compute_running_hash(FullParticipationProcess(3), 1)
     >>> running.update(np.arange(3))
-    >>> running.hexdigest() == schedule_hash(FullProcess(3), 2)
+    >>> running.hexdigest() == schedule_hash(FullParticipationProcess(3), 2)
     True
     """
     running = ScheduleHash(process.num_clients)
@@ -182,8 +182,8 @@ def schedule_hash(process: ParticipationProcess, rounds: int) -> str:
 
     Examples
     --------
-    >>> from fedsim.participation.processes.full import FullProcess
-    >>> schedule_hash(FullProcess(8), 2) == sha256(bytes([255, 255])).hexdigest()
+    >>> from fedsim.participation.processes.full import FullParticipationProcess
+    >>> schedule_hash(FullParticipationProcess(8), 2) == sha256(bytes([255, 255])).hexdigest()
     True
     """
     return compute_running_hash(process, rounds).hexdigest()

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
-from fedsim.core.config.tagged import Tagged
+from fedsim.core.config.tagged import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
 
@@ -85,7 +85,7 @@ class UniformSpeeds(SpeedDistribution):
 Speeds = (
     Positive
     | Annotated[tuple[Positive, ...], MinLen(1)]
-    | Annotated[LogNormalSpeeds | TwoSpeeds | UniformSpeeds, Tagged("law")]
+    | Annotated[LogNormalSpeeds | TwoSpeeds | UniformSpeeds, TaggedConfigUnion("law")]
 )
 
 

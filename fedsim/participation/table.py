@@ -12,7 +12,7 @@ import numpy.typing as npt
 from fedsim.core import Problem
 from fedsim.core.contracts import Ids, Vector
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
-from fedsim.tabular.errors import ReadError, raise_problems
+from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
 
 Mask = npt.NDArray[np.bool_]
@@ -37,7 +37,7 @@ class NumericTable:
     def __len__(self) -> int:
         return len(self.lines)
 
-    def build_row_problems(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
+    def build_invalid_row_errors(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
         """Return one error, with its line number, for each table row in which the mask `wrong` is True.
 
         `key` names the column, and `message` returns the error text for a row index.
@@ -45,18 +45,18 @@ class NumericTable:
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
-    def raise_problems(self, problems: list[Problem]) -> None:
+    def raise_if_rows_invalid(self, problems: list[Problem]) -> None:
         """Raise one ScenarioError with all errors in a table file, if there are any.
 
         It lists the caller's `problems` and the rows that could not be parsed as numbers.
         """
-        raise_problems(self.path, [*self.parse_problems, *problems])
+        raise_if_file_has_problems(self.path, [*self.parse_problems, *problems])
 
 
 def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> NumericTable:
     """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
 
-    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that `raise_problems` can
+    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that `raise_if_file_has_problems` can
     report them together with the caller's own checks.
 
     Raises
@@ -79,7 +79,7 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
     valid[list(ragged)] = False
     problems = [] if valid.all() else _describe_invalid_rows(cells, column_indices, columns, ragged)
     if not valid.any():
-        raise_problems(path, problems)
+        raise_if_file_has_problems(path, problems)
     return NumericTable(
         path, {name: values[valid] for name, values in columns.items()}, cells.lines[valid], tuple(problems)
     )
@@ -108,4 +108,4 @@ def find_unknown_clients(table: NumericTable, num_clients: int) -> list[Problem]
     clients = table.columns["client"]
     wrong = (clients != np.floor(clients)) | (clients < 0) | (clients >= num_clients)
     allowed = f"clients are numbered 0 to {num_clients - 1}"
-    return table.build_row_problems(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")
+    return table.build_invalid_row_errors(wrong, "client", lambda row: f"{clients[row]:g} does not exist ({allowed})")

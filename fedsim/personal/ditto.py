@@ -22,7 +22,7 @@ from annotated_types import Ge
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Parameters
 from fedsim.core.local_training import Counts, LocalTrainingConfig
-from fedsim.core.personal import PersonalLane, PersonalMethod, with_training_length
+from fedsim.core.personal import PersonalLane, PersonalMethod, override_epochs_or_steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,4 +59,4 @@ class Ditto(PersonalMethod):
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round, for the personal and the global model."""
-        return with_training_length(work, self.epochs, self.steps).count_steps(counts) + work.count_steps(counts)
+        return override_epochs_or_steps(work, self.epochs, self.steps).count_steps(counts) + work.count_steps(counts)

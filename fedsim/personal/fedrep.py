@@ -21,7 +21,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.core.local_training import Counts, LocalTrainingConfig
-from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, with_training_length
+from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, override_epochs_or_steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +50,6 @@ class FedRep(PersonalMethod):
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
         """Return the number of gradients that each client computes per round, for training the head and the body."""
-        return with_training_length(work, self.head_epochs, self.head_steps).count_steps(counts) + work.count_steps(
+        return override_epochs_or_steps(work, self.head_epochs, self.head_steps).count_steps(counts) + work.count_steps(
             counts
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.core.personal import PersonalMethod
-from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_plugin_subclass
 from fedsim.plugins.reference import PluginRef
 
 GUARDED_METHODS = ("find_problems", "select_private", "start")
@@ -12,7 +12,7 @@ GUARDED_METHODS = ("find_problems", "select_private", "start")
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's personalization class, and return its config class for `personal: {method: ...}`."""
-    cls = check_subclass(
+    cls = check_plugin_subclass(
         extension_point,
         plugin_ref,
         PersonalMethod,

@@ -10,9 +10,14 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.dataset_cache import CachedItems, cache_items, get_cached_items, tracking_total_loaded_size
+from fedsim.plugins.dataset_cache import (
+    CachedExamples,
+    cache_dataset_examples,
+    get_cached_examples,
+    tracking_total_loaded_size,
+)
 from fedsim.plugins.object_hash import has_random_generator, hash_object_contents
-from fedsim.plugins.randomness import get_generator_states, seeding_global_generators
+from fedsim.plugins.randomness import get_random_generator_states, seeding_global_generators
 
 SAMPLED_ITEMS = 16
 """How many items of a lazy dataset are hashed."""
@@ -141,26 +146,26 @@ def _hash_dataset_examples(hasher: Any, dataset: Any) -> bool:
 
     The examples are also cached for loading later, unless the dataset applies random transforms.
     """
-    if (cached := get_cached_items(dataset)) is not None:
+    if (cached := get_cached_examples(dataset)) is not None:
         return all(_update_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
-    pairs = None if hasattr(dataset, "tensors") or has_random_generator(dataset) else CachedItems(len(dataset))
-    states = get_generator_states()
+    pairs = None if hasattr(dataset, "tensors") or has_random_generator(dataset) else CachedExamples(len(dataset))
+    states = get_random_generator_states()
     for index in range(len(dataset)):
         item = dataset[index]
         if not _update_hash(hasher, item):
             return False
         if pairs is not None and (
-            (index == 0 and get_generator_states() != states) or not _try_to_cache_example(pairs, item)
+            (index == 0 and get_random_generator_states() != states) or not _try_to_cache_example(pairs, item)
         ):
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
-    if pairs is not None and pairs.y and get_generator_states() == states:
-        cache_items(dataset, pairs)
+    if pairs is not None and pairs.y and get_random_generator_states() == states:
+        cache_dataset_examples(dataset, pairs)
     return True
 
 
-def _try_to_cache_example(pairs: CachedItems, item: Any) -> bool:
+def _try_to_cache_example(pairs: CachedExamples, item: Any) -> bool:
     """Try to add a dataset item to the cache, and return whether it was added.
 
     The item must be a (features, target) pair with the same shapes as the earlier items.

@@ -25,12 +25,12 @@ LARGE_BYTES = 10**9
 """fedsim warns before it loads more than this from datasets that could be read lazily."""
 
 _total_bytes: ContextVar[list[int] | None] = ContextVar("planned", default=None)
-_cache: WeakKeyDictionary[Any, tuple[str, CachedItems]] = WeakKeyDictionary()
+_cache: WeakKeyDictionary[Any, tuple[str, CachedExamples]] = WeakKeyDictionary()
 """The items of each dataset, with a hash of the dataset's state when they were read."""
 
 
 @dataclass
-class CachedItems:
+class CachedExamples:
     """An in-memory copy of the `count` examples (x, y) of a user's dataset, so that it is read only once.
 
     All features are stored in one preallocated array.
@@ -43,7 +43,7 @@ class CachedItems:
     def append(self, x: Array, y: Array) -> None:
         """Cache the next (features, target) item of the dataset. All items must have features of the same shape."""
         if not self.y:
-            warn_if_large(self.count * (x.nbytes + y.nbytes))
+            warn_if_loaded_data_is_large(self.count * (x.nbytes + y.nbytes))
             self.x = np.zeros((self.count, *x.shape), x.dtype)
         elif x.dtype != self.x.dtype:
             self.x = self.x.astype(np.result_type(self.x.dtype, x.dtype), copy=False)
@@ -51,13 +51,13 @@ class CachedItems:
         self.y.append(y.copy())  # A view could keep the whole item alive.
 
 
-def cache_items(dataset: Any, pairs: CachedItems) -> None:
-    """Cache a dataset's examples in memory, until `drop_cached_items` is called or the dataset is deleted."""
+def cache_dataset_examples(dataset: Any, pairs: CachedExamples) -> None:
+    """Cache a dataset's examples in memory, until `drop_cached_examples` is called or the dataset is deleted."""
     with suppress(TypeError):  # The dataset cannot be a weak key.
         _cache[dataset] = hash_object_contents(dataset), pairs
 
 
-def get_cached_items(dataset: Any) -> CachedItems | None:
+def get_cached_examples(dataset: Any) -> CachedExamples | None:
     """Return the in-memory copy of a dataset's examples, or None if there is none or the dataset has changed."""
     with suppress(TypeError, KeyError):
         state, pairs = _cache[dataset]
@@ -66,7 +66,7 @@ def get_cached_items(dataset: Any) -> CachedItems | None:
     return None
 
 
-def drop_cached_items(dataset: Any) -> None:
+def drop_cached_examples(dataset: Any) -> None:
     """Remove a dataset's items from the in-memory cache."""
     with suppress(TypeError):
         _cache.pop(dataset, None)
@@ -82,7 +82,7 @@ def tracking_total_loaded_size() -> Iterator[None]:
         _total_bytes.reset(token)
 
 
-def warn_if_large(size: int) -> None:
+def warn_if_loaded_data_is_large(size: int) -> None:
     """Record that `size` bytes of data are about to be loaded into memory, and warn if the total exceeds 1 GB."""
     total = _total_bytes.get() or [0]
     before, total[0] = total[0], total[0] + size

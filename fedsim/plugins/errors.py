@@ -39,7 +39,7 @@ class PluginNonFiniteError(PluginError):
     kind = "non-finite"
 
 
-def locate_error(error: BaseException) -> str:
+def locate_error_in_user_code(error: BaseException) -> str:
     """Return FILE:LINE of the innermost user code in an error's traceback, or an empty string if there is none."""
     if isinstance(error, SyntaxError) and error.filename and not is_library_file(error.filename):
         return f"{error.filename}:{error.lineno or 1}"
@@ -53,7 +53,7 @@ def format_error(error: BaseException) -> str:
     >>> format_error(ValueError("no"))
     'ValueError: no'
     """
-    location = locate_error(error)
+    location = locate_error_in_user_code(error)
     text = error.msg if isinstance(error, SyntaxError) else " ".join(str(error).split())
     summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return f"{location}: {summary}" if location else summary

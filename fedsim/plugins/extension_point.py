@@ -29,7 +29,14 @@ from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.inputs import InputPath, InputPathMarker, resolve_input_paths
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
-from fedsim.plugins.reference import Hashing, PluginRef, PythonObject, is_reference, resolve_object, resolve_reference
+from fedsim.plugins.reference import (
+    Hashing,
+    PluginRef,
+    PythonObject,
+    build_plugin_ref_from_object,
+    is_plugin_reference,
+    resolve_reference,
+)
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -78,7 +85,7 @@ class PluginConfig:
         return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values)
 
 
-def copy_for_plugin(component: object, value: T) -> T:
+def copy_value_if_passed_to_plugin(component: object, value: T) -> T:
     """Protect a value that is about to be passed to `component` from being modified by user code.
 
     Return a deep copy of `value` if `component` is a plugin, and `value` itself if it is built in.
@@ -124,7 +131,7 @@ class ExtensionPoint:
         Call this for names that are not built into fedsim.
         """
         return isinstance(name, PythonObject) or (
-            isinstance(name, str) and (is_reference(name) or name in self.list_installed_names())
+            isinstance(name, str) and (is_plugin_reference(name) or name in self.list_installed_names())
         )
 
     def resolve_config_class(self, name: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
@@ -138,7 +145,7 @@ class ExtensionPoint:
         InvalidPluginError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
         plugin_ref = (
-            resolve_object(name.target, None, hashing)
+            build_plugin_ref_from_object(name.target, None, hashing)
             if isinstance(name, PythonObject)
             else resolve_reference(name, folder, self.group)
         )
@@ -181,7 +188,9 @@ def takes_any_keyword(target: Any) -> bool:
         return True
 
 
-def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = "") -> InvalidPluginError:
+def build_invalid_plugin_error(
+    extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = ""
+) -> InvalidPluginError:
     """Return the error for a plugin of the wrong kind or with a wrong signature. `why` says what is wrong."""
     target = plugin_ref.target
     kind = "class" if isinstance(target, type) else "function" if inspect.isroutine(target) else "object"
@@ -189,7 +198,7 @@ def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef,
     return InvalidPluginError(f"{subject} {why}" if why else f"must be {extension_point.description}; {subject} is not")
 
 
-def check_subclass(
+def check_plugin_subclass(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, bases: type | tuple[type, ...], needs: str
 ) -> type[Any]:
     """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
@@ -198,14 +207,14 @@ def check_subclass(
     """
     cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     if not is_dataclass(cls) or (inspect.get_annotations(cls) and "__dataclass_params__" not in cls.__dict__):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, "needs the decorator @dataclass(frozen=True, kw_only=True)"
         )
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:
-        raise build_mismatch_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
+        raise build_invalid_plugin_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
     hints = _resolve_type_hints(cls)
     for option in fields(cls):
         for kind in _iterate_nested_types(hints.get(option.name)):
@@ -213,7 +222,7 @@ def check_subclass(
                 problem = (
                     f"has a field {option.name!r} of type {kind.__name__}; this type is not supported here: use str"
                 )
-                raise build_mismatch_error(extension_point, plugin_ref, problem)
+                raise build_invalid_plugin_error(extension_point, plugin_ref, problem)
     return cls
 
 
@@ -248,7 +257,7 @@ def build_plugin_config(
     options = [option for option in options if not (option.is_from_kwargs and option.name in base_keys)]
     names = {option.name for option in options}
     if clashes := sorted(names & (base_keys - {*replaceable_keys} | {key})):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"has a parameter {clashes[0]!r}, which clashes with a key of this section; rename it",
@@ -256,7 +265,7 @@ def build_plugin_config(
     if clashes := sorted(
         name for name in names - base_keys if name in (methods or {}) or _has_config_attribute(base, name)
     ):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has a parameter {clashes[0]!r}, a name that fedsim reserves here; rename it"
         )
     config_fields: list[Any] = [(key, REFERENCE_FIELD, field(default=plugin_ref.text))]
@@ -286,7 +295,7 @@ def build_plugin_config(
         )
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has options that cannot be read: {format_error(error)}"
         ) from error
     return cls
@@ -325,7 +334,7 @@ def read_plugin_options(
         signature = inspect.signature(target)
         hints = _resolve_type_hints(target)
     except (ValueError, TypeError, NameError) as error:
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has a signature that cannot be read: {error}"
         ) from error
     options, supplied, has_kwargs = [], set(), False
@@ -338,14 +347,14 @@ def read_plugin_options(
             supplied.add(name)
         elif parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise build_mismatch_error(
+                raise build_invalid_plugin_error(
                     extension_point, plugin_ref, f"has a parameter {name!r} that cannot be passed as a keyword"
                 )
         else:
             default = _get_parameter_default(target, name, parameter)
             annotation = _adapt_type_to_yaml(hints.get(name, Path if isinstance(default, Path) else Any))
             default = default if annotation is Any else _convert_paths_to_strings(default)
-            if default is MISSING or is_plain_value(default):
+            if default is MISSING or is_yaml_serializable(default):
                 options.append(PluginOption(name, annotation, default))
     if has_kwargs:
         known = {option.name for option in options} | {*without}
@@ -399,15 +408,15 @@ def _get_parameter_default(target: Any, name: str, parameter: inspect.Parameter)
     return MISSING if parameter.default is parameter.empty else parameter.default
 
 
-def is_plain_value(value: Any) -> bool:
+def is_yaml_serializable(value: Any) -> bool:
     """Return whether a Python value can be written in a scenario's YAML file.
 
     Such values are scalars, and lists, mappings and config objects that contain only such values.
     """
     if isinstance(value, Mapping):
-        return all(isinstance(key, str) and is_plain_value(inner) for key, inner in value.items())
+        return all(isinstance(key, str) and is_yaml_serializable(inner) for key, inner in value.items())
     if isinstance(value, list | tuple):
-        return all(map(is_plain_value, value))
+        return all(map(is_yaml_serializable, value))
     return (
         value is None or type(value) in (bool, int, float, str) or (is_dataclass(value) and not isinstance(value, type))
     )

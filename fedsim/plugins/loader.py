@@ -187,8 +187,8 @@ def _resolve_user_module_name(root: str, beside: str, top_name: str) -> str | No
     """Return the full name of the user's module that `import <top_name>` refers to, or None if there is none."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
-        dotted = folder.resolve_bare_name(top_name)
-        return dotted and folder.get_full_name(dotted)
+        dotted = folder.resolve_top_level_import(top_name)
+        return dotted and folder.get_full_module_name(dotted)
     sibling = [f"{root}.{beside}.{top_name}"] if beside and not _is_installed_module(top_name) else []
     return next((name for name in (*sibling, f"{root}.{top_name}") if name in _finder.received), None)
 
@@ -207,7 +207,7 @@ class ModuleFolder:
         self.path, self.prefix, self.script_package = path, prefix, beside
         self.loaded: dict[str, ModuleSource] = {}
 
-    def get_full_name(self, dotted: str) -> str:
+    def get_full_module_name(self, dotted: str) -> str:
         """Return the key in `sys.modules` of a user's module, which is its name with the plugin folder's prefix."""
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
@@ -224,9 +224,13 @@ class ModuleFolder:
         base = os.path.join(self.path, *dotted.split("."))
         if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
             return True
-        return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not is_importable(top_name)
+        return (
+            os.path.isdir(base)
+            and any(n.endswith(".py") for n in os.listdir(base))
+            and not is_module_importable(top_name)
+        )
 
-    def resolve_bare_name(self, top_name: str) -> str | None:
+    def resolve_top_level_import(self, top_name: str) -> str | None:
         """Return the dotted name of the user's module that `import <top_name>` refers to in this plugin folder.
 
         Return None if the folder has no such module.
@@ -241,7 +245,7 @@ class ModuleFolder:
             return sibling
         return top_name if self.has_module(top_name) else None
 
-    def find_file(self, dotted: str) -> str | None:
+    def find_module_file(self, dotted: str) -> str | None:
         """Return the file that defines a module, such as a/b.py or a/b/__init__.py for `a.b`, or None.
 
         A folder without `__init__.py` has no such file.
@@ -257,13 +261,13 @@ class ModuleFolder:
         return source
 
     def _read_source(self, dotted: str) -> ModuleSource | None:
-        file, base = self.find_file(dotted), os.path.join(self.path, *dotted.split("."))
+        file, base = self.find_module_file(dotted), os.path.join(self.path, *dotted.split("."))
         if file is None:
             return ModuleSource("", b"", base) if os.path.isdir(base) else None
         with open(file, "rb") as stream:
             return ModuleSource(file, stream.read(), None if file == f"{base}.py" else base, self.script_package)
 
-    def has_changed(self) -> bool:
+    def has_changed_files(self) -> bool:
         """Return whether any source file in this plugin folder has been edited since it was imported."""
         return bool(self.list_changed_files())
 
@@ -293,7 +297,7 @@ class ModuleFolder:
         for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
             top_name, dot, rest = name.partition(".")
             # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
-            local_name = self.resolve_bare_name(top_name) if top_name and "*" not in top_name else top_name
+            local_name = self.resolve_top_level_import(top_name) if top_name and "*" not in top_name else top_name
             used = "" if local_name is None else f"{local_name}{dot}{rest}".lstrip(".")
             modules += self._list_modules(used[:-1]) if used.endswith("*") else [used] if used else []
         return modules
@@ -308,20 +312,20 @@ class ModuleFolder:
         return [
             name
             for module in modules
-            for name in ([module] if self.find_file(module) else []) + self._list_modules(f"{module}.")
+            for name in ([module] if self.find_module_file(module) else []) + self._list_modules(f"{module}.")
         ]
 
-    def is_script(self, dotted: str) -> bool:
+    def needs_script_style_imports(self, dotted: str) -> bool:
         """Return whether a module inside a package must be loaded like a script for its imports to work.
 
         That is the case if it, or a module that it imports, imports a file next to it as `import sibling`.
         """
         sources = self.collect_sources(dotted)
         bare = {name.partition(".")[0] for source in sources.values() for name in find_imports(source.text, "")}
-        return any(self.resolve_bare_name(top_name) not in (top_name, None) for top_name in bare if top_name)
+        return any(self.resolve_top_level_import(top_name) not in (top_name, None) for top_name in bare if top_name)
 
 
-def is_importable(top_name: str) -> bool:
+def is_module_importable(top_name: str) -> bool:
     """Return whether Python's ordinary import can find a top-level module of this name."""
     try:
         return find_module(top_name) is not None
@@ -372,7 +376,7 @@ _generations: dict[str, int] = {}
 _current: dict[str, ModuleFolder] = {}
 
 
-def open_folder(path: str, beside: str = "") -> ModuleFolder:
+def get_module_folder(path: str, beside: str = "") -> ModuleFolder:
     """Return the cached `ModuleFolder` that imports user code from a folder.
 
     A new one is created on first use, and whenever an imported file has changed.
@@ -380,7 +384,7 @@ def open_folder(path: str, beside: str = "") -> ModuleFolder:
     path = os.path.abspath(path)
     key = f"{path}:{beside}" if beside else path
     folder = _current.get(key)
-    if folder is None or folder.has_changed():
+    if folder is None or folder.has_changed_files():
         _install_import_hooks()
         # Use a new package name, because objects from the old modules may still exist.
         number = _generations[key] = _generations.get(key, 0) + 1
@@ -390,7 +394,7 @@ def open_folder(path: str, beside: str = "") -> ModuleFolder:
     return folder
 
 
-def open_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
+def get_module_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
     """Return the `ModuleFolder` from which a file is imported, and the file's dotted name in it.
 
     A file inside a package may import its siblings as a module does (absolute or relative), or as a script does (by
@@ -398,21 +402,21 @@ def open_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
     """
     where, dotted = find_import_root(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
-    as_script = beside and ModuleFolder(where, beside=beside).is_script(dotted)
-    return open_folder(where, beside if as_script else ""), dotted
+    as_script = beside and ModuleFolder(where, beside=beside).needs_script_style_imports(dotted)
+    return get_module_folder(where, beside if as_script else ""), dotted
 
 
 def import_from_folder(folder: ModuleFolder, dotted: str) -> ModuleType:
     """Import a module from a folder of user code. The module may not create unseeded random generators."""
     with rejecting_unseeded_generators():
-        return importlib.import_module(folder.get_full_name(dotted))
+        return importlib.import_module(folder.get_full_module_name(dotted))
 
 
-def register_received_sources(sources: Sources) -> None:
+def register_transferred_source_code(sources: Sources) -> None:
     """Make the source code that another process sent importable here, unless the module is already importable."""
     _install_import_hooks()
     tops = {name.partition(".")[0] for name in sources}
-    missing = {top for top in tops if top == PACKAGE or top in _finder.received or not is_importable(top)}
+    missing = {top for top in tops if top == PACKAGE or top in _finder.received or not is_module_importable(top)}
     for name, source in sources.items():
         if name in _finder.received or locate_user_module(name) is not None or name.partition(".")[0] not in missing:
             continue

@@ -47,7 +47,7 @@ def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) ->
     return {name: _hash_value(value, known) for name, value in values.items()}
 
 
-def find_changed_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
+def find_changed_variable_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
     """Return the names of the variables that are new or have changed between two snapshots of user code's state.
 
     `before` and `after` map each variable's name to the hash of its value.
@@ -91,7 +91,8 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
                 f"{space}{key}": value
                 for space, names in ({"": variables} | spaces).items()
                 for key, value in names.items()
-                if not key.startswith("__") and (is_data_value(value) or is_user_object(value))
+                if not key.startswith("__")
+                and (is_builtin_or_numeric_object(value) or is_instance_of_user_class(value))
             },
         )
         waiting += [
@@ -101,7 +102,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
         ]
 
 
-def is_data_value(value: Any) -> bool:
+def is_builtin_or_numeric_object(value: Any) -> bool:
     """Return whether a value is a built-in value or container, an array, an `nn.Module` or a random generator."""
     if isinstance(value, (*PLAIN, np.ndarray, np.generic, np.random.Generator, Random)):
         return True
@@ -109,7 +110,7 @@ def is_data_value(value: Any) -> bool:
     return torch is not None and isinstance(value, torch.Tensor | torch.nn.Module | torch.Generator)
 
 
-def is_user_object(value: Any) -> bool:
+def is_instance_of_user_class(value: Any) -> bool:
     """Return whether a value's class is defined in user code."""
     return not is_library_file(_get_module_file(type(value).__module__))
 
@@ -189,7 +190,7 @@ class _StateHashingPickler(pickle.Pickler):
         if torch is not None and isinstance(value, torch.Tensor):
             return tuple, ((str(value.dtype), tuple(value.shape), self._compute_checksum(value)),)
         if torch is not None and isinstance(value, torch.Generator):
-            return tuple, ((_compute_checksum(value.get_state().numpy()),),)
+            return tuple, ((_compute_checksum(value.get_visits_and_positions().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
             # Leave out the training mode, which is set before each use, and the many empty hook tables.
             attributes = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}

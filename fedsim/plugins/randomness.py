@@ -63,7 +63,7 @@ def restoring_global_generators() -> Iterator[None]:
     with _generator_lock:
         python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
         generator = getattr(torch, "default_generator", None)
-        state = None if generator is None else generator.get_state()
+        state = None if generator is None else generator.get_visits_and_positions()
         try:
             yield
         finally:
@@ -93,18 +93,18 @@ def seed_generators(number: int) -> None:
         generator.manual_seed(number)
 
 
-def get_generator_states() -> tuple[Any, ...]:
+def get_random_generator_states() -> tuple[Any, ...]:
     """Return the states of the global random generators of Python, NumPy and PyTorch.
 
     Comparing the states before and after a call shows whether the call drew random numbers.
     """
     legacy: Any = np.random.get_state()  # noqa: NPY002
     generator = getattr(sys.modules.get("torch"), "default_generator", None)
-    torch_state = None if generator is None else generator.get_state().numpy().tobytes()
+    torch_state = None if generator is None else generator.get_visits_and_positions().numpy().tobytes()
     return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
 
 
-def holds_generator_lock() -> bool:
+def holds_random_generator_lock() -> bool:
     """Return whether this thread holds the lock on the global random generators, so that other threads must wait."""
     return bool(_generator_lock._is_owned())  # type: ignore[attr-defined]
 

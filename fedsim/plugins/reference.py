@@ -26,12 +26,12 @@ from fedsim.plugins.loader import (
     ModuleFolder,
     ModuleSource,
     find_import_root,
+    get_module_folder,
+    get_module_folder_for_file,
     import_from_folder,
-    is_importable,
+    is_module_importable,
     locate_user_module,
-    open_folder,
-    open_folder_for_file,
-    register_received_sources,
+    register_transferred_source_code,
 )
 from fedsim.plugins.source_files import is_installed_file
 from fedsim.plugins.stale_modules import find_edited_files
@@ -102,12 +102,12 @@ class PluginRef:
     folder: str = "."
 
     @property
-    def is_hashed(self) -> bool:
+    def is_covered_by_run_hash(self) -> bool:
         """Whether the hash that identifies a run covers this plugin's source code or, for a dataset, its examples."""
-        return self.has_content_hash or not self.must_be_sent
+        return self.has_content_hash or not self.is_in_memory_object
 
     @property
-    def must_be_sent(self) -> bool:
+    def is_in_memory_object(self) -> bool:
         """Whether the plugin is an in-memory object without a source file. Resuming then needs that object again."""
         return str(self.text).startswith(f"{OBJECT_PREFIX}:")
 
@@ -116,7 +116,7 @@ class PluginRef:
         """FILE:LINE of the plugin's definition, or its reference if the source is unknown."""
         return locate_definition(self.target) or str(self.text)
 
-    def copy_target(self) -> Any:
+    def copy_plugin_object(self) -> Any:
         """Return a deep copy of the plugin object, so that one run's changes to it do not affect another run."""
         try:
             return deepcopy(self.target)
@@ -138,7 +138,7 @@ class PluginRef:
         imported = self.import_folder.loaded  # a file may have been edited since, while the run goes on
         inside = self.module.removeprefix(f"{self.import_folder.prefix}.") if self.import_folder.prefix else self.module
         return {
-            self.import_folder.get_full_name(name): imported.get(name, source)
+            self.import_folder.get_full_module_name(name): imported.get(name, source)
             for name, source in self.import_folder.collect_sources(inside).items()
         }
 
@@ -162,12 +162,12 @@ def _unpickle_plugin_ref(
     given: tuple[str, ...],
     folder: str,
 ) -> PluginRef:
-    register_received_sources(sources)
+    register_transferred_source_code(sources)
     target = _get_plugin_from_module(importlib.import_module(module), name, module)
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
-class ValueWithSources:
+class ValueWithSourceCode:
     """A wrapper that pickles a value together with the source code of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, ModuleSource]) -> None:
@@ -184,20 +184,20 @@ class TransferredSources(dict[str, ModuleSource]):
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return register_received_sources, (dict(self),)
+        return register_transferred_source_code, (dict(self),)
 
 
 def _unpickle_value_after_sources(_: None, value: Any) -> Any:
     return value
 
 
-def attach_sources(value: Any) -> Any:
+def attach_class_source_code(value: Any) -> Any:
     """Prepare a value for sending to another machine: add the source of its class if that is user code."""
     cls = type(value)
     if cls.__module__.partition(".")[0] in ("fedsim", "builtins", "numpy"):
         return value
-    sources = resolve_object(cls).collect_sources()
-    return ValueWithSources(value, sources) if sources else value
+    sources = build_plugin_ref_from_object(cls).collect_sources()
+    return ValueWithSourceCode(value, sources) if sources else value
 
 
 def locate_definition(target: Any) -> str:
@@ -209,10 +209,10 @@ def locate_definition(target: Any) -> str:
         return ""
 
 
-def is_reference(reference: str) -> bool:
+def is_plugin_reference(reference: str) -> bool:
     """Return whether a name has the form of a plugin reference, such as `./file.py:Name` or `package.module:Name`.
 
-    >>> [is_reference(name) for name in ("./rule.py:Fading", "pkg.compared_rules:Fading", "rule.py", "fedavg")]
+    >>> [is_plugin_reference(name) for name in ("./rule.py:Fading", "pkg.compared_rules:Fading", "rule.py", "fedavg")]
     [True, True, True, False]
     """
     return ":" in reference or _is_file_path(reference)
@@ -232,8 +232,8 @@ def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
     InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
     if isinstance(reference, ObjectReference):
-        return resolve_object(reference.target, reference)
-    if not is_reference(reference):
+        return build_plugin_ref_from_object(reference.target, reference)
+    if not is_plugin_reference(reference):
         return replace(_load_plugin_from_module(find_entry_points(group)[reference].value, folder), text=reference)
     path, _, name = reference.rpartition(":")
     if path == OBJECT_PREFIX:
@@ -260,14 +260,14 @@ def _load_plugin_from_file(reference: str, path: str, file: str, name: str) -> P
         raise InvalidPluginError(
             f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
         )
-    folder, dotted = _import_or_raise_plugin_error(partial(open_folder_for_file, file), file)
+    folder, dotted = _import_or_raise_plugin_error(partial(get_module_folder_for_file, file), file)
     module = _import_or_raise_plugin_error(partial(import_from_folder, folder, dotted), file)
     return _build_ref_to_user_file(reference, _get_plugin_from_module(module, name, file, path), folder, dotted, name)
 
 
 def _build_ref_to_user_file(text: str, target: Any, folder: ModuleFolder, dotted: str, name: str) -> PluginRef:
     files = _list_source_files(folder, dotted, name)
-    return PluginRef(text, target, files, folder.get_full_name(dotted), name, import_folder=folder)
+    return PluginRef(text, target, files, folder.get_full_module_name(dotted), name, import_folder=folder)
 
 
 def _load_plugin_from_module(reference: str, folder: str) -> PluginRef:
@@ -277,9 +277,9 @@ def _load_plugin_from_module(reference: str, folder: str) -> PluginRef:
             f"{reference!r} is not a plugin reference; write ./file.py:Name or package.module:Name"
         )
     top = dotted.partition(".")[0]
-    for search_folder in (folder, os.getcwd()) if top not in sys.modules and not is_importable(top) else ():
+    for search_folder in (folder, os.getcwd()) if top not in sys.modules and not is_module_importable(top) else ():
         if ModuleFolder(search_folder).has_module(top):
-            local = open_folder(search_folder)
+            local = get_module_folder(search_folder)
             module = _import_or_raise_plugin_error(partial(import_from_folder, local, dotted), reference)
             return _build_ref_to_user_file(
                 reference, _get_plugin_from_module(module, name, dotted, dotted), local, dotted, name
@@ -367,7 +367,7 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
     return metadata.packages_distributions()
 
 
-def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
+def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
     """Return the `PluginRef` of a class, function or object that the user passed from Python as a plugin.
 
     The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object.
@@ -394,7 +394,7 @@ def resolve_object(target: Any, text: str | None = None, hashing: Hashing = "all
     location = locate_user_module(module.__name__)
     if location is not None:
         folder, dotted = location
-        reference = text or f"{folder.find_file(dotted)}:{name}"
+        reference = text or f"{folder.find_module_file(dotted)}:{name}"
         return _build_ref_to_user_file(ObjectReference.from_object(reference, target), target, folder, dotted, name)
     home = _find_import_root(module)
     if module.__name__ == "__main__":

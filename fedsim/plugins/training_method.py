@@ -10,14 +10,14 @@ from fedsim.core.training_method import CLIENT_ARGUMENT, SHARED_ARGUMENT, TRAIN_
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
 )
 from fedsim.plugins.reference import PluginRef
 
 
-def find_optional_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
+def find_optional_train_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
     """Return which of the optional parameters `shared` and `client` a user's `train` method accepts.
 
     Set `unbound` if the method's signature still includes `self`.
@@ -35,14 +35,14 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     """Build the dataclass that holds the options of a user's local training method (`client.work` in a scenario)."""
     target, train = plugin_ref.target, getattr(plugin_ref.target, "train", None)
     if inspect.isroutine(target) or not callable(train):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     signature = inspect.signature(train)
-    optional = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
+    optional = dict.fromkeys(find_optional_train_arguments(train, unbound=isinstance(target, type)))
     try:
         # None for self, where the function is not bound yet
         signature.bind(*([None] if isinstance(target, type) else []), *TRAIN_ARGUMENTS, **optional)
     except TypeError:
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"defines train{signature}, but fedsim calls it with ({', '.join(TRAIN_ARGUMENTS)})",

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.metrics.registry import check_target_range, find_ranking_problem
-from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_measure
+from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
+from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_metric_and_round
 
 NonEmptyText = Annotated[str, MinLen(1)]
 NOT_READ = "not read"
@@ -40,9 +40,9 @@ class MetricTarget:
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the metric is unknown or can never reach the target value."""
-        if (metric_error := find_ranking_problem(self.metric)) is not None:
+        if (metric_error := explain_unrankable_metric(self.metric)) is not None:
             yield "metric", metric_error
-        elif (value_error := check_target_range(self.metric, self.value)) is not None:
+        elif (value_error := check_target_in_metric_range(self.metric, self.value)) is not None:
             yield "value", value_error
 
 
@@ -67,7 +67,7 @@ class PublishedResult:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunningTime:
+class ExpectedRunningTime:
     """The expected running time of a reproduced experiment on two CPU cores."""
 
     full: Annotated[float, Gt(0)]
@@ -104,7 +104,7 @@ class Card:
     entry."""
     target: MetricTarget | None = None
     """The metric and the value that a run must reach. `rounds_to_target` counts the rounds until it does."""
-    hours: RunningTime
+    hours: ExpectedRunningTime
     """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
     """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
@@ -126,5 +126,5 @@ class Card:
         for index, result in enumerate(self.published):
             if result.metric == ROUNDS_TO_TARGET and self.target is None:
                 yield f"published.{index}.metric", MISSING_TARGET_MESSAGE
-            for key, message in check_measure(result.metric, result.at):
+            for key, message in check_metric_and_round(result.metric, result.at):
                 yield f"published.{index}.{key}", message

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.metrics.registry import check_metric_name, find_ranking_problem
+from fedsim.metrics.registry import check_metric_name, explain_unrankable_metric
 
 ROUNDS_TO_TARGET = "rounds_to_target"
 """The name of the derived metric that counts the rounds until a run reaches `card.target`."""
@@ -55,7 +55,7 @@ class Claim:
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property
-    def compared_with(self) -> str | float:
+    def comparison_baseline(self) -> str | float:
         """The baseline of a paper's claim: the label of another strategy under `compare:`, or a fixed number."""
         value: str | float | None = getattr(self, self.comparison_kind)
         assert value is not None, "a validated claim has exactly one side"
@@ -74,16 +74,16 @@ class Claim:
         if self.comparison_kind == "within" and self.by <= 0:
             yield (
                 "by",
-                f"must be above 0, because it is the allowed distance from {self.compared_with}; got {self.by:g}",
+                f"must be above 0, because it is the allowed distance from {self.comparison_baseline}; got {self.by:g}",
             )
-        if self.times != 1 and not isinstance(self.compared_with, str):
+        if self.times != 1 and not isinstance(self.comparison_baseline, str):
             yield "times", "applies only to a comparison with another `compare:` entry, not with a number"
-        if self.of == self.compared_with and self.times == 1:
+        if self.of == self.comparison_baseline and self.times == 1:
             yield (
                 self.comparison_kind,
                 f"{self.of} is compared with itself; name another `compare:` entry, or give a number",
             )
-        yield from check_measure(self.metric, self.at)
+        yield from check_metric_and_round(self.metric, self.at)
 
     def __str__(self) -> str:
         """Return a paper's claim as a short formula that compares a metric with its baseline.
@@ -91,27 +91,29 @@ class Claim:
         >>> print(Claim(says="", metric="test_loss", of="a", below="b", times=0.5, by=0.1))
         test_loss of a below 0.5 x b by 0.1
         """
-        other = self.compared_with if isinstance(self.compared_with, str) else f"{self.compared_with:g}"
+        other = (
+            self.comparison_baseline if isinstance(self.comparison_baseline, str) else f"{self.comparison_baseline:g}"
+        )
         scaled = other if self.times == 1 else f"{self.times:g} x {other}"
         margin = f" by {self.by:g}" if self.by else ""
-        return f"{describe_measure(self.metric, self.at)} of {self.of} {self.comparison_kind} {scaled}{margin}"
+        return f"{describe_metric_and_round(self.metric, self.at)} of {self.of} {self.comparison_kind} {scaled}{margin}"
 
 
-def check_measure(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
+def check_metric_and_round(metric: str, at: RoundSelector) -> Iterator[tuple[str, str]]:
     """Yield (key, error message) if a paper's claim or result uses an unknown metric or an inapplicable round."""
     if metric == ROUNDS_TO_TARGET:
         if at is not None:
             yield "at", f"does not apply to {ROUNDS_TO_TARGET}, which is one number per run; remove it"
     elif (message := check_metric_name(metric, ROUNDS_TO_TARGET)) is not None:
         yield "metric", message
-    elif at == "best" and (message := find_ranking_problem(metric)) is not None:
+    elif at == "best" and (message := explain_unrankable_metric(metric)) is not None:
         yield "at", message
 
 
-def describe_measure(metric: str, at: RoundSelector) -> str:
+def describe_metric_and_round(metric: str, at: RoundSelector) -> str:
     """Return a label for a metric at a given round, at its best evaluation, or at the end of the run.
 
-    >>> [describe_measure("test_loss", at) for at in (None, 10, "best")]
+    >>> [describe_metric_and_round("test_loss", at) for at in (None, 10, "best")]
     ['test_loss', 'test_loss in round 10', 'best test_loss']
     """
     return metric if at is None else f"best {metric}" if at == "best" else f"{metric} in round {at}"

@@ -8,7 +8,7 @@ from dataclasses import fields
 from hashlib import sha256
 from typing import Any
 
-from fedsim.core.config.inputs import HashedInput, hash_input, iterate_input_files
+from fedsim.core.config.inputs import HashedInputFile, hash_input_file, iterate_input_files
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.errors import ScenarioError
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
@@ -34,7 +34,7 @@ NOT_HASHED = frozenset(
 settings are added separately: `engine.nodes`, `evaluate.held_out`, and `memory.of` if the learning rate changes."""
 
 
-def hash_input_files(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
+def hash_input_files(scenario: Scenario, known: Sequence[HashedInputFile] = ()) -> tuple[HashedInputFile, ...]:
     """Hash the content of every input file of a scenario.
 
     Parameters
@@ -59,7 +59,7 @@ def hash_input_files(scenario: Scenario, known: Sequence[HashedInput] = ()) -> t
     """
     sections = {f.name: getattr(scenario, f.name) for f in fields(scenario) if f.name not in NOT_HASHED}
     try:
-        inputs = tuple(hash_input(file, known) for file in iterate_input_files(sections, scenario.folder))
+        inputs = tuple(hash_input_file(file, known) for file in iterate_input_files(sections, scenario.folder))
     except ScenarioError as error:
         raise add_source_locations(scenario, error) from error
     # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
@@ -69,7 +69,7 @@ def hash_input_files(scenario: Scenario, known: Sequence[HashedInput] = ()) -> t
     )
 
 
-def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = None) -> str:
+def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None = None) -> str:
     """Return a SHA-256 hash of all settings and input files that can change the result of a round.
 
     Parameters
@@ -97,7 +97,7 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = Non
     return _hash_settings(_collect_hashed_settings(scenario, inputs))
 
 
-def list_compatible_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
+def list_current_and_legacy_hashes(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[str, str, str]:
     """Return all hashes that can identify a stored run of a scenario, including those of earlier fedsim releases.
 
     They are the current hash, a hash that uses the names of input files instead of their contents, and the hash of
@@ -114,7 +114,7 @@ def _hash_settings(settings: Mapping[str, Any]) -> str:
     return sha256(json.dumps(settings, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInput] | None) -> dict[str, Any]:
+def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInputFile] | None) -> dict[str, Any]:
     plain = serialize_config_value(scenario, later=False)
     # Null sections are left out, so that a new section changes no stored hash.
     mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
@@ -132,7 +132,7 @@ def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInput] |
     return mapping
 
 
-def replace_paths_with_hashes(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
+def replace_paths_with_hashes(mapping: dict[str, Any], inputs: Sequence[HashedInputFile]) -> None:
     """Replace the paths of input files in a scenario mapping with the hashes of their contents, in place.
 
     Parameters

@@ -12,15 +12,15 @@ from math import prod
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.stored_input import is_stored_input
-from fedsim.metrics.registry import find_ranking_problem
+from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.plugins.reference import (
     OBJECT_PREFIX,
     SAMPLED_PREFIX,
     Hashing,
     ObjectReference,
     PythonObject,
-    resolve_object,
+    build_plugin_ref_from_object,
 )
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import check_across_sections
@@ -29,11 +29,11 @@ from fedsim.scenario.raw import (
     Overrides,
     RawScenario,
     apply_overrides,
-    build_problem,
+    build_error_at_location,
     get_input_folder,
-    read_mapping,
+    get_original_yaml_with_overrides,
     read_scenario,
-    reread_tree,
+    read_scenario_from_mapping,
 )
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Variant
 from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
@@ -45,11 +45,11 @@ from fedsim.scenario.tree import (
     ScalarNode,
     SourceLocation,
     expand_all_shorthands,
-    expand_object,
-    find_nearest_node,
-    find_node,
+    find_yaml_node_at_path,
+    find_yaml_node_or_ancestor,
+    plugin_object_to_yaml_mapping,
 )
-from fedsim.scenario.types import get_config_keys, map_keys_to_paths
+from fedsim.scenario.types import get_config_keys, map_option_names_to_dotted_keys
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_keys
 
 MAX_RUNS = 10_000
@@ -109,7 +109,7 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
     >>> scenario.rounds, scenario.num_clients
     (5, 4)
     """
-    return _validate_scenario(_resolve_python_object_references(read_mapping(mapping, overrides, folder)))
+    return _validate_scenario(_resolve_python_object_references(read_scenario_from_mapping(mapping, overrides, folder)))
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
@@ -166,7 +166,10 @@ def apply_quick_overrides(scenario: Scenario) -> Scenario:
     """
     assert scenario.origin is not None, "a card always has an origin"
     origin = scenario.origin
-    raw, quick_node = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
+    raw, quick_node = (
+        RawScenario(origin.file, origin.folder, origin.tree),
+        find_yaml_node_at_path(origin.tree, ("card", "quick")),
+    )
     if scenario.card is None or not isinstance(quick_node, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
     return _validate_scenario(apply_overrides(raw, [(key, entry.node) for key, entry in quick_node.entries.items()]))
@@ -200,7 +203,7 @@ def expand_sweep(
     if isinstance(source, Scenario):
         raw = _reread_with_overrides(source, overrides)
     elif isinstance(source, Mapping):
-        raw = read_mapping(source, overrides, None)
+        raw = read_scenario_from_mapping(source, overrides, None)
     else:
         raw = read_scenario(source, overrides)
     scenario = _validate_scenario(raw)
@@ -210,9 +213,13 @@ def expand_sweep(
     count = prod(len(values) for values in scenario.sweep.values())
     if count > MAX_RUNS:
         raise ScenarioError(
-            [build_problem(sweep.key_location, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")]
+            [
+                build_error_at_location(
+                    sweep.key_location, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed"
+                )
+            ]
         )
-    single = replace(raw, tree=variants.remove_sections(raw.tree, "sweep"))
+    single = replace(raw, tree=variants.remove_scenario_sections(raw.tree, "sweep"))
     axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
     runs: list[Scenario] = []
     problems: dict[Problem, None] = {}
@@ -239,7 +246,7 @@ def _find_duplicate_sweep_values(
             for index, run in enumerate(along):
                 if run in along[:index]:
                     text = f"{format_value(sweep[key][index])} is listed twice in different spellings; remove one"
-                    yield build_problem(items[index].location, f"sweep.{key}.{index}", text)
+                    yield build_error_at_location(items[index].location, f"sweep.{key}.{index}", text)
 
 
 def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
@@ -247,16 +254,23 @@ def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScena
 
     If the scenario object was changed after loading, its current fields are used instead of that YAML.
     """
-    if scenario.origin is not None and _validate_scenario(reread_tree(scenario.origin, ())) == scenario:
-        return reread_tree(scenario.origin, overrides)
-    return read_mapping({key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder)
+    if (
+        scenario.origin is not None
+        and _validate_scenario(get_original_yaml_with_overrides(scenario.origin, ())) == scenario
+    ):
+        return get_original_yaml_with_overrides(scenario.origin, overrides)
+    return read_scenario_from_mapping(
+        {key: getattr(scenario, key) for key in get_config_keys(Scenario)}, overrides, scenario.folder
+    )
 
 
 def _validate_scenario(raw: RawScenario) -> Scenario:
     """Validate a parsed scenario: first its structure, then each section, and then the combination of sections."""
     if raw.tree is None:
         raise ScenarioError(_sort_errors_by_location(raw.problems, raw.file))
-    report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), get_input_folder(raw.tree, raw.folder))
+    report = ValidationContext(
+        list(raw.problems), map_option_names_to_dotted_keys(Scenario), get_input_folder(raw.tree, raw.folder)
+    )
     full_tree = raw.tree
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "sweep"} & full_tree.entries.keys():
@@ -264,10 +278,10 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
     known = get_config_keys(Scenario)
     root_location = full_tree.location if full_tree.location.file else SourceLocation(raw.file)
     tree: MappingNode = full_tree
-    raw_variants: tuple[variants.RawVariant, ...] = ()
+    raw_variants: tuple[variants.UnvalidatedCompareEntry, ...] = ()
     if "compare" in full_tree.entries:
-        tree, raw_variants, report.compare_indices = variants.extract_variants(full_tree, known, report)
-    tree, search = searches.extract_search(tree, report) if "sweep" in tree.entries else (tree, None)
+        tree, raw_variants, report.compare_indices = variants.extract_compare_variants(full_tree, known, report)
+    tree, search = searches.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
     values, _ = validate_keys(tree, known, (), root_location, report, complete=raw.complete)
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
@@ -276,10 +290,10 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
     for path, message in check_across_sections(valid):
-        if not is_stored_input():
-            report.add_problem(find_nearest_node(tree, path).location, path, message)
+        if not is_loading_saved_scenario():
+            report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
     for path, message in _find_sweep_problems(valid.get("sweep") or {}, search):
-        report.add_problem(find_nearest_node(full_tree, path).location, path, message)
+        report.add_problem(find_yaml_node_or_ancestor(full_tree, path).location, path, message)
     built_variants: list[Variant] = []
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
@@ -302,7 +316,7 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
 
 
 def _build_compare_scenarios(
-    raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[variants.RawVariant]
+    raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[variants.UnvalidatedCompareEntry]
 ) -> list[Variant]:
     """Build a complete scenario for each `compare:` entry that overrides scenario keys.
 
@@ -314,10 +328,12 @@ def _build_compare_scenarios(
         values = [*variant.overrides.items(), ("name", variants.build_run_name(name, variant))]
         try:
             scenario = _validate_scenario(
-                apply_overrides(replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS)), values)
+                apply_overrides(replace(raw, tree=variants.remove_scenario_sections(tree, *STUDY_SECTIONS)), values)
             )
         except ScenarioError as error:
-            problems.update(dict.fromkeys(replace(p, key=variant.to_compare_key(p.key)) for p in error.problems))
+            problems.update(
+                dict.fromkeys(replace(p, key=variant.to_key_under_compare_entry(p.key)) for p in error.problems)
+            )
         else:
             built.append(
                 Variant(
@@ -332,10 +348,12 @@ def _build_compare_scenarios(
     return built
 
 
-def _check_hyperparameter_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
+def _check_hyperparameter_bounds(
+    raw: RawScenario, tree: MappingNode, search: searches.ParsedHyperparameterSearch
+) -> None:
     """Raise ScenarioError if a bound or a listed value of a hyperparameter search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
-    base = replace(raw, tree=variants.remove_sections(tree, *STUDY_SECTIONS))
+    base = replace(raw, tree=variants.remove_scenario_sections(tree, *STUDY_SECTIONS))
     for key, node in search.values_to_validate:
         try:
             _validate_scenario(apply_overrides(base, [(key, node)]))
@@ -358,11 +376,11 @@ def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
 
 
 def _find_sweep_problems(
-    sweep: Mapping[str, Any], search: searches.ParsedSearch | None
+    sweep: Mapping[str, Any], search: searches.ParsedHyperparameterSearch | None
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
-        sweep = {**sweep, **search.range_keys}
-        message = None if search.options.metric is None else find_ranking_problem(search.options.metric)
+        sweep = {**sweep, **search.keys_sampled_from_ranges}
+        message = None if search.options.metric is None else explain_unrankable_metric(search.options.metric)
         if message is not None:
             yield ("sweep", "metric"), message
     for key in sweep:
@@ -411,7 +429,7 @@ _provided_objects: ContextVar[Overrides] = ContextVar("objects", default=())
 
 
 @contextmanager
-def providing_objects(values: Overrides) -> Iterator[None]:
+def use_python_objects_as_plugins(values: Overrides) -> Iterator[None]:
     """Context manager that lets a scenario refer to in-memory Python objects, such as a model class.
 
     While it is active, a reference such as `object:Net` resolves to the matching object in `values`.
@@ -426,7 +444,7 @@ def providing_objects(values: Overrides) -> Iterator[None]:
 def _resolve_python_object_references(raw: RawScenario) -> RawScenario:
     """Replace references such as `object:Net` in a parsed scenario with the Python objects that they name.
 
-    The caller registers these objects with the context manager `providing_objects`.
+    The caller registers these objects with the context manager `use_python_objects_as_plugins`.
     """
     if raw.tree is None or not _provided_objects.get():
         return raw
@@ -455,7 +473,7 @@ def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
             value = _get_value_at_path(option[1], path[len(prefix) :], node.location)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED_PREFIX) else "all"
             # The reference must match, or this is a different object.
-            if value is not None and str(resolve_object(value, None, hashing).text) == node.value:
+            if value is not None and str(build_plugin_ref_from_object(value, None, hashing).text) == node.value:
                 return ScalarNode(ObjectReference.from_object(node.value, value), node.location)
     return node
 
@@ -473,6 +491,6 @@ def _get_value_at_path(value: Any, path: Sequence[str], location: SourceLocation
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
         return _get_value_at_path(value[int(name)], path[1:], location)
     if len(path) == 1:
-        tag = expand_object(PythonObject(value), location, name).entries[name].node
+        tag = plugin_object_to_yaml_mapping(PythonObject(value), location, name).entries[name].node
         return tag.value.target if isinstance(tag, ScalarNode) and isinstance(tag.value, PythonObject) else None
     return _get_value_at_path(getattr(value, name), path[1:], location) if hasattr(value, name) else None

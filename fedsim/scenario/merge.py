@@ -14,16 +14,16 @@ from fedsim.scenario.tree import (
     Node,
     ScalarNode,
     SourceLocation,
-    expand_shorthand,
-    find_node,
+    expand_shorthand_to_mapping,
+    find_yaml_node_at_path,
     normalize_key_spelling,
-    to_plain_value,
+    yaml_node_to_python_value,
 )
-from fedsim.scenario.types import get_allowed_values, get_config_keys, get_value_type
+from fedsim.scenario.types import get_allowed_values, get_config_keys, get_option_type
 from fedsim.scenario.validation import ValidationContext
 
 
-def merge_trees(
+def merge_yaml_trees(
     base: Node, override: Node, annotation: Any, report: ValidationContext, path: tuple[str, ...] = ()
 ) -> Node:
     """Merge two parsed YAML values, with `override` taking precedence. Mappings are merged key by key.
@@ -44,15 +44,15 @@ def merge_trees(
     ):
         return _merge_list_items(base, override, annotation, report, path)
     allowed = get_allowed_values(annotation)
-    base = expand_shorthand(base, allowed)
+    base = expand_shorthand_to_mapping(base, allowed)
     if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObject)):
-        override = expand_shorthand(override, allowed)
+        override = expand_shorthand_to_mapping(override, allowed)
     if not isinstance(base, MappingNode) or not isinstance(override, MappingNode):
         return override
     base = normalize_key_spelling(base, allowed, report.folder)
     # The tag that selects the config class can be in either mapping.
     scalars = {
-        key: to_plain_value(e.node)
+        key: yaml_node_to_python_value(e.node)
         for key, e in {**base.entries, **override.entries}.items()
         if isinstance(e.node, ScalarNode)
     }
@@ -64,9 +64,9 @@ def merge_trees(
     )
     for name, entry in override.entries.items():
         if name in merged:
-            inner = get_value_type(annotation, scalars, name, report.folder)
+            inner = get_option_type(annotation, scalars, name, report.folder)
             entry = MappingEntry(
-                entry.key_location, merge_trees(merged[name].node, entry.node, inner, report, (*path, name))
+                entry.key_location, merge_yaml_trees(merged[name].node, entry.node, inner, report, (*path, name))
             )
         merged[name] = entry
     return MappingNode(merged, base.location)
@@ -77,9 +77,11 @@ def _override_changes_config_class(base: MappingNode, override: MappingNode, ann
     if allowed.tag_key is None or allowed.tag_key not in override.entries:
         return False
     before = (
-        to_plain_value(base.entries[allowed.tag_key].node) if allowed.tag_key in base.entries else allowed.default_tag
+        yaml_node_to_python_value(base.entries[allowed.tag_key].node)
+        if allowed.tag_key in base.entries
+        else allowed.default_tag
     )
-    return before is not None and bool(before != to_plain_value(override.entries[allowed.tag_key].node))
+    return before is not None and bool(before != yaml_node_to_python_value(override.entries[allowed.tag_key].node))
 
 
 def _keep_options_valid_for_new_class(
@@ -91,8 +93,9 @@ def _keep_options_valid_for_new_class(
     """
     allowed = get_allowed_values(annotation)
     old, new = (
-        allowed.choose_class(
-            {key: to_plain_value(e.node) for key, e in keys.entries.items() if key == allowed.tag_key}, folder
+        allowed.choose_config_class(
+            {key: yaml_node_to_python_value(e.node) for key, e in keys.entries.items() if key == allowed.tag_key},
+            folder,
         )
         for keys in (base, override)
     )
@@ -114,14 +117,14 @@ def _merge_list_items(
     items = list(base.items)
     for name, entry in override.entries.items():
         if int(name) < len(items):
-            items[int(name)] = merge_trees(items[int(name)], entry.node, inner, report, (*path, name))
+            items[int(name)] = merge_yaml_trees(items[int(name)], entry.node, inner, report, (*path, name))
         else:
             numbers = f"its indices are 0 to {len(items) - 1}" if items else "it is empty"
             report.add_problem(entry.key_location, (*path, name), f"the list has no item {name}; {numbers}")
     return ListNode(tuple(items), base.location)
 
 
-def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
+def group_overrides_by_key_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
     """Group scenario overrides by the depth of their dotted keys.
 
     This lets fedsim apply `client.lr` after `client`, regardless of the order in which the user gave them.
@@ -132,7 +135,7 @@ def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tupl
         yield [value for value, value_depth in zip(values, depths, strict=True) if value_depth == depth]
 
 
-def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
+def drop_superseded_overrides(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
     """Remove the scenario overrides that a later override makes obsolete.
 
     For example, `a={b: 2}` or `a=null` makes an earlier `a.b=1` obsolete.
@@ -141,8 +144,8 @@ def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]
     def supersedes(value: tuple[str, Node], dotted: str) -> bool:
         parent, node = value
         is_null = isinstance(node, ScalarNode) and node.value is None
-        subpath = split_key(dotted)[len(split_key(parent)) :]
-        return dotted.startswith(f"{parent}.") and (is_null or find_node(node, subpath) is not None)
+        subpath = split_dotted_key(dotted)[len(split_dotted_key(parent)) :]
+        return dotted.startswith(f"{parent}.") and (is_null or find_yaml_node_at_path(node, subpath) is not None)
 
     return [
         item
@@ -151,22 +154,22 @@ def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]
     ]
 
 
-def find_tagged_keys(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
+def find_keys_selecting_config_class(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
     """Yield the scenario keys at which an override names a section's type, as `engine={kind: ray}` does.
 
     `get_type` returns the type annotation of a dotted key.
     """
     annotation = get_type(dotted)
     allowed = get_allowed_values(annotation)
-    expanded = expand_shorthand(node, allowed)
+    expanded = expand_shorthand_to_mapping(node, allowed)
     if isinstance(expanded, MappingNode) and allowed.tag_key in expanded.entries:
         yield dotted
     elif isinstance(node, MappingNode):
         for name, entry in node.entries.items():
-            yield from find_tagged_keys(f"{dotted}.{name}", entry.node, get_type)
+            yield from find_keys_selecting_config_class(f"{dotted}.{name}", entry.node, get_type)
 
 
-def set_null(node: Node, path: Sequence[str]) -> Node:
+def set_null_at_key_path(node: Node, path: Sequence[str]) -> Node:
     """Return a copy of a parsed YAML tree with the value at `path` set to null, if that value exists."""
     if not path:
         return ScalarNode(None, node.location)
@@ -174,22 +177,23 @@ def set_null(node: Node, path: Sequence[str]) -> Node:
     if isinstance(node, MappingNode) and name in node.entries:
         entry = node.entries[name]
         return MappingNode(
-            {**node.entries, name: MappingEntry(entry.key_location, set_null(entry.node, rest))}, node.location
+            {**node.entries, name: MappingEntry(entry.key_location, set_null_at_key_path(entry.node, rest))},
+            node.location,
         )
     if isinstance(node, ListNode) and name.isdecimal() and int(name) < len(node.items):
-        items = [set_null(item, rest) if k == int(name) else item for k, item in enumerate(node.items)]
+        items = [set_null_at_key_path(item, rest) if k == int(name) else item for k, item in enumerate(node.items)]
         return ListNode(tuple(items), node.location)
     return node
 
 
-def build_tree(values: Sequence[tuple[str, Node]], report: ValidationContext) -> MappingNode:
+def build_tree_from_dotted_keys(values: Sequence[tuple[str, Node]], report: ValidationContext) -> MappingNode:
     """Build a nested YAML mapping from scenario overrides: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}.
 
     For a repeated key, the last value wins.
     """
     root: dict[str, Any] = {}
     for dotted, node in values:
-        names = split_key(dotted)
+        names = split_dotted_key(dotted)
         if not all(name.strip() for name in names):
             report.add_problem(
                 node.location, (), f"{format_value(dotted)} is not a valid key; write it like strategy.beta"
@@ -202,12 +206,12 @@ def build_tree(values: Sequence[tuple[str, Node]], report: ValidationContext) ->
     return _nested_dict_to_yaml_node(root)
 
 
-def split_key(dotted: str) -> list[str]:
+def split_dotted_key(dotted: str) -> list[str]:
     """Split a dotted scenario key, such as `client.lr`, into its parts.
 
     The keys under `sweep:` contain dots themselves and are not split.
 
-    >>> split_key("client.lr"), split_key("sweep.client.lr"), split_key("sweep.client.lr.0")
+    >>> split_dotted_key("client.lr"), split_dotted_key("sweep.client.lr"), split_dotted_key("sweep.client.lr.0")
     (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])
     """
     first, *rest = dotted.split(".")

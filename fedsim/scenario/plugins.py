@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import CapacityError, ScenarioError
-from fedsim.plugins.errors import locate_error, wrap_user_error
+from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import hash_object_contents
 from fedsim.plugins.reference import PluginRef
@@ -47,22 +47,26 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
             yield from _find_plugin_configs(value, (*key, str(number)))
 
 
-def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
+def list_plugins_without_source_file(scenario: Scenario) -> tuple[str, ...]:
     """Return "scenario key: plugin name" for each plugin that has no source file.
 
     The scenario's hash cannot detect changes to the code of such plugins.
     """
     return tuple(
-        f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.is_hashed
+        f"{key}: {plugin_ref.name}"
+        for key, plugin_ref in find_plugins(scenario).items()
+        if not plugin_ref.is_covered_by_run_hash
     )
 
 
 def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
     """Return (dotted key, object) for each plugin that must be sent to the workers, because they cannot import it."""
-    return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.must_be_sent]
+    return [
+        (key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.is_in_memory_object
+    ]
 
 
-def fingerprint_unhashed_objects(scenario: Scenario) -> ObjectFingerprints:
+def fingerprint_plugins_without_source(scenario: Scenario) -> ObjectFingerprints:
     """Return the identity and a content hash of each plugin object that affects results but has no source file.
 
     Metric sinks are excluded, because they do not affect results.
@@ -71,24 +75,24 @@ def fingerprint_unhashed_objects(scenario: Scenario) -> ObjectFingerprints:
     return tuple(
         (key, id(plugin.target), hash_object_contents(plugin.target))
         for key, plugin in find_plugins(scenario).items()
-        if not plugin.is_hashed and key.split(".")[0] != "metrics"
+        if not plugin.is_covered_by_run_hash and key.split(".")[0] != "metrics"
     )
 
 
-def record_objects(run: str, scenario: Scenario) -> None:
+def record_in_memory_plugins(run: str, scenario: Scenario) -> None:
     """Record which in-memory Python objects, such as a model class defined in a notebook, a run uses as plugins.
 
     fedsim later reuses the run's results only if these objects are unchanged.
     """
-    _objects_by_run[run] = fingerprint_unhashed_objects(scenario)
+    _objects_by_run[run] = fingerprint_plugins_without_source(scenario)
 
 
-def used_same_objects(run: object, scenario: Scenario) -> bool:
+def run_used_same_plugin_objects(run: object, scenario: Scenario) -> bool:
     """Return whether an earlier run used the same, unchanged in-memory plugin objects as a scenario.
 
     If the scenario has such objects, this is False for a run that another process started.
     """
-    current = fingerprint_unhashed_objects(scenario)
+    current = fingerprint_plugins_without_source(scenario)
     return not current or (
         current == _objects_by_run.get(str(run)) and all(content_hash for _, _, content_hash in current)
     )
@@ -138,13 +142,13 @@ def format_plugin_location(strategy: object) -> str:
     )
 
 
-def explain_error(scenario: Scenario, error: Exception) -> Exception:
+def explain_plugin_or_memory_error(scenario: Scenario, error: Exception) -> Exception:
     """Convert an exception to a clearer one if it is an out-of-memory error or was raised in a plugin's code."""
     if is_allocation_error(error):
         too_large = CapacityError(describe_allocation_error())
         too_large.__cause__ = error
         return too_large
-    location, plugins = locate_error(error), find_plugins(scenario)
+    location, plugins = locate_error_in_user_code(error), find_plugins(scenario)
     if not plugins or not location:
         return error
     references = (

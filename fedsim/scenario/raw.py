@@ -16,13 +16,20 @@ from typing import Any, Literal, get_origin
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import get_item_type
-from fedsim.core.config.inputs import get_input_marker, resolve_path
+from fedsim.core.config.inputs import get_input_path_marker, resolve_path
 from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import ObjectReference, PythonObject
 from fedsim.scenario import yaml_reader as document
-from fedsim.scenario.checks.variants import remove_sections
-from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, merge_trees, set_null
+from fedsim.scenario.checks.variants import remove_scenario_sections
+from fedsim.scenario.merge import (
+    build_tree_from_dotted_keys,
+    drop_superseded_overrides,
+    find_keys_selecting_config_class,
+    group_overrides_by_key_depth,
+    merge_yaml_trees,
+    set_null_at_key_path,
+)
 from fedsim.scenario.messages import escape_control_characters, format_value
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin
 from fedsim.scenario.tree import (
@@ -35,11 +42,11 @@ from fedsim.scenario.tree import (
     SourceLocation,
     UnreadableValue,
     expand_all_shorthands,
-    find_node,
-    is_unreadable,
-    normalize_tree_spelling,
+    find_yaml_node_at_path,
+    is_unreadable_value,
+    normalize_nested_key_spellings,
     to_builtin_types,
-    to_plain_value,
+    yaml_node_to_python_value,
 )
 from fedsim.scenario.types import get_allowed_values, get_config_keys, list_config_classes
 from fedsim.scenario.validation import ValidationContext
@@ -65,7 +72,7 @@ class RawScenario:
     complete: bool = True
 
 
-def build_problem(location: SourceLocation, key: str, message: str) -> Problem:
+def build_error_at_location(location: SourceLocation, key: str, message: str) -> Problem:
     """Create a `Problem` (an error report) for a scenario key at a file, line and column."""
     return Problem(location.file, location.line, location.column, key, message)
 
@@ -79,7 +86,7 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScen
     return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
 
 
-def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
+def read_scenario_from_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
     """Parse a scenario given as a Python mapping, merge it with the base file it extends, and apply the overrides."""
     report = ValidationContext()
     parsed = document.Document(_python_value_to_yaml_node(mapping, (), report, Scenario), tuple(report.problems))
@@ -89,7 +96,7 @@ def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str |
     return _parse_and_apply_overrides(_merge_with_base_scenario(raw), overrides)
 
 
-def reread_tree(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
+def get_original_yaml_with_overrides(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
     """Return the parsed YAML from which a scenario was originally loaded, with new overrides applied."""
     return _parse_and_apply_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
@@ -126,8 +133,12 @@ def _require_top_level_mapping(parsed: document.Document, file: str, folder: str
             problems.append(Problem(file, 1, 1, "", text))
         return RawScenario(file, folder, None, tuple(problems), parsed.complete)
     if not isinstance(root, MappingNode):
-        text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(to_plain_value(root))}"
-        return RawScenario(file, folder, None, (*problems, build_problem(root.location, "", text)), parsed.complete)
+        text = (
+            f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(yaml_node_to_python_value(root))}"
+        )
+        return RawScenario(
+            file, folder, None, (*problems, build_error_at_location(root.location, "", text)), parsed.complete
+        )
     return RawScenario(file, folder, root, tuple(problems), parsed.complete)
 
 
@@ -136,17 +147,17 @@ def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
     if raw.tree is None or "extends" not in raw.tree.entries:
         return raw
     entry = raw.tree.entries["extends"]
-    tree = remove_sections(raw.tree, "extends")
+    tree = remove_scenario_sections(raw.tree, "extends")
 
     def reject(message: str) -> RawScenario:
         return replace(
             raw,
             tree=tree,
-            problems=(*raw.problems, build_problem(entry.node.location, "extends", message)),
+            problems=(*raw.problems, build_error_at_location(entry.node.location, "extends", message)),
             complete=False,
         )
 
-    name = to_plain_value(entry.node)
+    name = yaml_node_to_python_value(entry.node)
     if not isinstance(name, str) or not name:
         return reject(f"must be the name of a scenario file, got {format_value(name)}")
     if not name.isprintable():
@@ -167,7 +178,7 @@ def _merge_with_base_scenario(raw: RawScenario) -> RawScenario:
     own_folder, base_folder = get_input_folder(raw.tree, raw.folder), get_input_folder(base.tree, folder)
     base_tree = base.tree if own_folder == base_folder else _resolve_relative_input_paths(base.tree, base_folder)
     report = ValidationContext([*raw.problems, *base.problems], folder=own_folder)
-    merged = merge_trees(remove_sections(base_tree, "folder"), tree, Scenario, report)
+    merged = merge_yaml_trees(remove_scenario_sections(base_tree, "folder"), tree, Scenario, report)
     assert isinstance(merged, MappingNode)
     return RawScenario(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
 
@@ -185,7 +196,9 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
                 kind = _find_option_type(annotation, merged, name, folder)
                 if in_study and kind is None:
                     value = resolve(
-                        entry.node, _get_type_at_dotted_key(tree, folder, name), find_node(tree, name.split("."))
+                        entry.node,
+                        _get_type_at_dotted_key(tree, folder, name),
+                        find_yaml_node_at_path(tree, name.split(".")),
                     )
                 else:
                     base_value = base_entries[name].node if name in base_entries else None
@@ -200,7 +213,7 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
                 for item, kind in zip(node.items, kinds, strict=True)
             )
             return ListNode(tuple(items), node.location)
-        if not isinstance(node.value, str) or is_unreadable(node):
+        if not isinstance(node.value, str) or is_unreadable_value(node):
             return node
         if (
             annotation == REFERENCE_FIELD
@@ -209,7 +222,7 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
         ):
             file, colon, name = node.value.partition(".py:")
             return ScalarNode(f"{resolve_path(f'{file}.py', folder)}:{name}", node.location) if colon else node
-        marker, path = get_input_marker(annotation), os.fspath(resolve_path(node.value, folder))
+        marker, path = get_input_path_marker(annotation), os.fspath(resolve_path(node.value, folder))
         return (
             node
             if marker is None or (marker.or_name and not os.path.lexists(path))
@@ -229,7 +242,7 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str) -> MappingNode
 def get_input_folder(tree: MappingNode, folder: str) -> str:
     """Return the folder for a scenario's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
-    value = to_plain_value(given.node) if given is not None else None
+    value = yaml_node_to_python_value(given.node) if given is not None else None
     return os.path.normpath(resolve_path(value, folder)) if isinstance(value, str) else folder
 
 
@@ -237,7 +250,7 @@ def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
     """Return the type annotation of the scenario value at a dotted key."""
     annotation: Any = Scenario
     for depth, name in enumerate(names := dotted.split(".")):
-        parent = find_node(tree, names[:depth])
+        parent = find_yaml_node_at_path(tree, names[:depth])
         inner = get_allowed_values(annotation).item_type if name.isdecimal() else None
         annotation = inner or _find_option_type(annotation, parent or MappingNode({}, tree.location), name, folder)
     return annotation
@@ -249,7 +262,7 @@ def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> An
     If the option has several possible types, the type for input file paths is preferred.
     """
     candidates = _list_possible_option_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
-    return next(filter(get_input_marker, candidates), candidates[0] if candidates else None)
+    return next(filter(get_input_path_marker, candidates), candidates[0] if candidates else None)
 
 
 def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
@@ -259,7 +272,7 @@ def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, f
     types come from all config classes that the section allows.
     """
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
-    chosen = get_allowed_values(annotation).choose_class(tags, folder)
+    chosen = get_allowed_values(annotation).choose_config_class(tags, folder)
     members = (
         [chosen]
         if chosen and name in get_config_keys(chosen)
@@ -293,23 +306,25 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
             problems.append(
-                build_problem(location, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
+                build_error_at_location(
+                    location, "", f"write it as key=value, for instance seed=2; got {format_value(option)}"
+                )
             )
             continue
         parsed = document.parse_document(text.encode("utf-8", "replace"), "--set", "--set")
         if parsed.problems:
-            problems.extend(build_problem(location, dotted.strip(), p.message) for p in parsed.problems)
+            problems.extend(build_error_at_location(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
         values.append((dotted.strip(), _copy_with_source_location(parsed.root or ScalarNode(None, location), location)))
     raw = replace(raw, problems=tuple(problems))
-    return apply_overrides(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
+    return apply_overrides(raw, drop_superseded_overrides(values)) if values else _normalize_key_spellings(raw)
 
 
 def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
     """Replace alternative key spellings, such as `normalize`, in a merged scenario with the standard ones."""
     if raw.tree is None:
         return raw
-    tree = normalize_tree_spelling(raw.tree, Scenario, get_input_folder(raw.tree, raw.folder))
+    tree = normalize_nested_key_spellings(raw.tree, Scenario, get_input_folder(raw.tree, raw.folder))
     assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
@@ -379,11 +394,13 @@ def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> Raw
         return raw
     report = ValidationContext(list(raw.problems), folder=get_input_folder(raw.tree, raw.folder))
     merged: Node = raw.tree
-    for part in group_by_depth(values):
+    for part in group_overrides_by_key_depth(values):
         for dotted, node in part:
-            for key in [*find_tagged_keys(dotted, node, partial(_get_type_at_dotted_key, merged, report.folder))]:
-                merged = set_null(merged, key.split("."))
-        merged = merge_trees(merged, build_tree(part, report), Scenario, report)
+            for key in [
+                *find_keys_selecting_config_class(dotted, node, partial(_get_type_at_dotted_key, merged, report.folder))
+            ]:
+                merged = set_null_at_key_path(merged, key.split("."))
+        merged = merge_yaml_trees(merged, build_tree_from_dotted_keys(part, report), Scenario, report)
     assert isinstance(merged, MappingNode)
     return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
 
@@ -405,7 +422,7 @@ def parse_yaml_text(text: str) -> Any:
     {'lr': 0.1, 'hidden': [32]}
     """
     root = document.parse_document(text.encode(), "", "--set").root
-    return None if root is None else to_plain_value(root)
+    return None if root is None else yaml_node_to_python_value(root)
 
 
 def convert_to_yaml_value(value: Any, key: str) -> Any:
@@ -433,7 +450,7 @@ def convert_to_yaml_value(value: Any, key: str) -> Any:
     node = _python_value_to_yaml_node(value, (key,), report)
     if report.problems:
         raise ScenarioError(report.problems)
-    return to_plain_value(node)
+    return yaml_node_to_python_value(node)
 
 
 def _python_value_to_yaml_node(

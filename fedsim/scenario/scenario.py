@@ -25,7 +25,7 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import Full
 from fedsim.scenario.card import Card
-from fedsim.scenario.checks.searches import ParsedSearch
+from fedsim.scenario.checks.searches import ParsedHyperparameterSearch
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
@@ -80,7 +80,7 @@ class ScenarioOrigin:
     folder: str
     tree: MappingNode
     variants: tuple[Variant, ...] = ()
-    search: ParsedSearch | None = None
+    search: ParsedHyperparameterSearch | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -197,7 +197,7 @@ class Scenario:
         return self.server if isinstance(self.server, BufferedServer) else None
 
     @property
-    def expected_targets(self) -> str | None:
+    def loss_target_kind(self) -> str | None:
         """The kind of training targets that the loss function (`task.loss`) expects, or None if no loss is set."""
         return None if self.task is None or self.task.loss is None else self.task.loss.model_output_kind
 
@@ -205,7 +205,7 @@ class Scenario:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
         loaded: ClientData
         if isinstance(self.data, Table):
-            loaded = self.data.load(self.seed, self.folder, self.expected_targets)
+            loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
         else:
             loaded = self.data.load(self.seed, self.folder)
         return loaded if self.validation is None else use_validation_set(loaded, self.validation, self.seed)

@@ -22,7 +22,7 @@ from fedsim.scenario.types import (
     ConfigKey,
     get_allowed_values,
     get_config_keys,
-    get_summary_line,
+    get_docstring_summary_line,
     read_field_docstrings,
 )
 from fedsim.scenario.validation import build_validator
@@ -162,7 +162,7 @@ def _build_config_class_schema(
     aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_alternative_key_spellings(cls)}
     return {
         "type": "object",
-        "description": get_summary_line(cls),
+        "description": get_docstring_summary_line(cls),
         "additionalProperties": False,
         "properties": properties,
         **({"patternProperties": aliases} if aliases else {}),

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.tagged import OneOf, Tagged
+from fedsim.core.config.tagged import OneOf, TaggedConfigUnion
 from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as strategy_plugin
 
@@ -153,7 +153,7 @@ class RayEngine:
     another cluster."""
 
     @property
-    def needs_specific_resources(self) -> bool:
+    def requests_hosts_gpus_or_resources(self) -> bool:
         """Whether the Ray engine asks for a specific number of workers, GPUs or custom Ray resources.
 
         Otherwise, any free CPU core is sufficient.
@@ -269,7 +269,7 @@ class FlowerEngine:
     """The number of Flower nodes, each of which trains a group of clients. The default is min(4, clients)."""
 
 
-Engine = Annotated[AutoEngine | SerialEngine | MultiprocessEngine | RayEngine | FlowerEngine, Tagged("kind")]
+Engine = Annotated[AutoEngine | SerialEngine | MultiprocessEngine | RayEngine | FlowerEngine, TaggedConfigUnion("kind")]
 
 
 def get_requested_device(engine: Engine) -> Device:
@@ -286,7 +286,7 @@ def get_requested_device(engine: Engine) -> Device:
     )
 
 
-def is_deterministic(engine: Engine) -> bool:
+def requires_deterministic_gpu_kernels(engine: Engine) -> bool:
     """Return whether an engine config allows only deterministic GPU kernels."""
     return isinstance(engine, FlowerEngine) or engine.deterministic
 

@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.serialization import to_mapping
-from fedsim.scenario.tree import SourceLocation, find_nearest_node, find_node
+from fedsim.scenario.tree import SourceLocation, find_yaml_node_at_path, find_yaml_node_or_ancestor
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     """
     values = {}
     for path, value in _iterate_innermost_values(to_mapping(scenario)):
-        node = find_node(scenario.origin.tree, path) if scenario.origin is not None else None
+        node = find_yaml_node_at_path(scenario.origin.tree, path) if scenario.origin is not None else None
         values[".".join(path)] = (
             ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
         )
@@ -101,7 +101,7 @@ def add_source_locations(scenario: Scenario, error: ScenarioError) -> ScenarioEr
     for line in str(error).splitlines():
         key, colon, message = line.partition(": ")
         has_key = bool(colon) and key.split(".")[0] in sections and " " not in key
-        location = find_nearest_node(origin.tree, key.split(".")).location if has_key else origin.tree.location
+        location = find_yaml_node_or_ancestor(origin.tree, key.split(".")).location if has_key else origin.tree.location
         problems.append(
             Problem(
                 location.file or origin.file,

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.core.config.serialization import get_config_options
 from fedsim.core.config.spelling import ALIASES, resolve_field_name
-from fedsim.plugins.extension_point import PluginConfig, is_plain_value
+from fedsim.plugins.extension_point import PluginConfig, is_yaml_serializable
 from fedsim.plugins.reference import PythonObject
 from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys
 
@@ -70,23 +70,23 @@ class MappingNode:
 Node = ScalarNode | ListNode | MappingNode
 
 
-def to_plain_value(node: Node) -> Any:
+def yaml_node_to_python_value(node: Node) -> Any:
     """Convert a parsed YAML node to dicts, lists and scalars, without source locations."""
     if isinstance(node, ScalarNode):
         return node.value
     if isinstance(node, ListNode):
-        return [to_plain_value(item) for item in node.items]
-    return {key: to_plain_value(entry.node) for key, entry in node.entries.items()}
+        return [yaml_node_to_python_value(item) for item in node.items]
+    return {key: yaml_node_to_python_value(entry.node) for key, entry in node.entries.items()}
 
 
-def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
+def find_yaml_node_or_ancestor(node: Node, path: Sequence[str]) -> Node:
     """Return the parsed YAML node at a key path, or its closest ancestor if the path does not exist.
 
     >>> tree = MappingNode(
     ...     {"a": MappingEntry(SourceLocation("f", 1, 1), ScalarNode(3, SourceLocation("f", 1, 4)))},
     ...     SourceLocation("f"),
     ... )
-    >>> [find_nearest_node(tree, path).location.column for path in (["a"], ["a", "b"], ["c"])]
+    >>> [find_yaml_node_or_ancestor(tree, path).location.column for path in (["a"], ["a", "b"], ["c"])]
     [4, 4, 1]
     """
     for name in path:
@@ -99,34 +99,36 @@ def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
     return node
 
 
-def is_unreadable(node: Node) -> bool:
+def is_unreadable_value(node: Node) -> bool:
     """Return whether a node of a parsed scenario is the placeholder for a YAML value that could not be parsed."""
     return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableValue)
 
 
-def find_node(node: Node, path: Sequence[str]) -> Node | None:
+def find_yaml_node_at_path(node: Node, path: Sequence[str]) -> Node | None:
     """Return the parsed YAML node at a key path, or None if it does not exist."""
-    nearest = find_nearest_node(node, path)
-    return nearest if not path or nearest is not find_nearest_node(node, path[:-1]) else None
+    nearest = find_yaml_node_or_ancestor(node, path)
+    return nearest if not path or nearest is not find_yaml_node_or_ancestor(node, path[:-1]) else None
 
 
-def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
+def expand_shorthand_to_mapping(node: Node, allowed: AllowedValues) -> Node:
     """Expand a scenario shorthand into a YAML mapping, for example `fedavg` into `{name: fedavg}`.
 
     A Python object becomes the mapping of its options. Other values are returned unchanged.
     """
-    if not isinstance(node, ScalarNode) or is_unreadable(node):
+    if not isinstance(node, ScalarNode) or is_unreadable_value(node):
         return node
     if isinstance(node.value, PythonObject):
         if allowed.extension_point is not None:
-            return expand_object(node.value, node.location, str(allowed.tag_key))
+            return plugin_object_to_yaml_mapping(node.value, node.location, str(allowed.tag_key))
         target = node.value.target
         if type(target) not in (allowed.config_classes or {}).values():
             return node
         field_values = {name: _to_builtin_recursively(value) for name, value in get_config_options(target).items()}
-        return to_node(field_values, node.location)  # A plugin's options can be dataclasses that the plugin defines.
-    expanded = allowed.expand_bare_name(node.value) if isinstance(node.value, str) else None
-    return node if expanded is None else to_node(expanded, node.location)
+        return python_value_to_yaml_node(
+            field_values, node.location
+        )  # A plugin's options can be dataclasses that the plugin defines.
+    expanded = allowed.expand_shorthand_name(node.value) if isinstance(node.value, str) else None
+    return node if expanded is None else python_value_to_yaml_node(expanded, node.location)
 
 
 def normalize_key_spelling(
@@ -139,7 +141,7 @@ def normalize_key_spelling(
     """
     if not ALIASES.keys() & node.entries.keys():
         return node
-    cls = allowed.choose_class({**_get_scalar_values_by_key(node), **(tags or {})}, folder)
+    cls = allowed.choose_config_class({**_get_scalar_values_by_key(node), **(tags or {})}, folder)
     known = get_config_keys(cls) if cls is not None else {}
     names = {key: resolve_field_name(key, known) for key in node.entries}
     return MappingNode(
@@ -147,23 +149,25 @@ def normalize_key_spelling(
     )
 
 
-def normalize_tree_spelling(node: Node, annotation: Any, folder: str) -> Node:
+def normalize_nested_key_spellings(node: Node, annotation: Any, folder: str) -> Node:
     """Replace alternative key spellings, such as `normalize`, with the field names throughout a parsed scenario."""
     if not _has_alternative_key_spelling(node):
         return node
     allowed = get_allowed_values(annotation)
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return ListNode(
-            tuple(normalize_tree_spelling(item, allowed.item_type, folder) for item in node.items), node.location
+            tuple(normalize_nested_key_spellings(item, allowed.item_type, folder) for item in node.items), node.location
         )
     if (
         not isinstance(node, MappingNode)
-        or (cls := allowed.choose_class(_get_scalar_values_by_key(node), folder)) is None
+        or (cls := allowed.choose_config_class(_get_scalar_values_by_key(node), folder)) is None
     ):
         return node
     known = get_config_keys(cls)
     entries = {
-        name: MappingEntry(entry.key_location, normalize_tree_spelling(entry.node, known[name].annotation, folder))
+        name: MappingEntry(
+            entry.key_location, normalize_nested_key_spellings(entry.node, known[name].annotation, folder)
+        )
         if name in known
         else entry
         for name, entry in normalize_key_spelling(node, allowed, folder).entries.items()
@@ -195,10 +199,10 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
             tuple(_expand_shorthands_recursively(item, allowed.item_type, folder) for item in node.items), node.location
         )
     if isinstance(node, ScalarNode) and isinstance(node.value, str):
-        node = expand_shorthand(node, allowed)
+        node = expand_shorthand_to_mapping(node, allowed)
     if not isinstance(node, MappingNode) or allowed.config_classes is None:
         return node
-    cls = allowed.choose_class(_get_scalar_values_by_key(node), folder)
+    cls = allowed.choose_config_class(_get_scalar_values_by_key(node), folder)
     known = get_config_keys(cls) if cls is not None else {}
     entries = dict(node.entries)
     for name, entry in node.entries.items():
@@ -211,7 +215,7 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
     return MappingNode(entries, node.location)
 
 
-def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
+def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
     """Convert a user's plugin object to a scenario section, in the form of a parsed YAML mapping.
 
     The mapping holds the plugin under `key`. If the object is a dataclass, its fields become the other keys.
@@ -226,10 +230,10 @@ def expand_object(plugin: PythonObject, location: SourceLocation, key: str) -> M
             name: ScalarNode(PythonObject(field_values[name]), location)
             for name in _find_plugin_fields(type(target), field_values)
         }
-        if all(name in nested_plugins or is_plain_value(value) for name, value in field_values.items()):
+        if all(name in nested_plugins or is_yaml_serializable(value) for name, value in field_values.items()):
             plugin = PythonObject(type(target))
             entries = {
-                name: MappingEntry(location, nested_plugins.get(name) or to_node(value, location))
+                name: MappingEntry(location, nested_plugins.get(name) or python_value_to_yaml_node(value, location))
                 for name, value in field_values.items()
             }
     return MappingNode({key: MappingEntry(location, ScalarNode(plugin, location)), **entries}, location)
@@ -253,16 +257,17 @@ def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[
             yield name
 
 
-def to_node(value: Any, location: SourceLocation) -> Node:
+def python_value_to_yaml_node(value: Any, location: SourceLocation) -> Node:
     """Convert a Python value to a tree like that of parsed YAML, with the same source location for all nodes."""
     if is_dataclass(value) and not isinstance(value, type):
         value = get_config_options(value)
     if isinstance(value, Mapping):
         return MappingNode(
-            {name: MappingEntry(location, to_node(inner, location)) for name, inner in value.items()}, location
+            {name: MappingEntry(location, python_value_to_yaml_node(inner, location)) for name, inner in value.items()},
+            location,
         )
     if isinstance(value, list | tuple):
-        return ListNode(tuple(to_node(inner, location) for inner in value), location)
+        return ListNode(tuple(python_value_to_yaml_node(inner, location) for inner in value), location)
     return ScalarNode(value, location)
 
 

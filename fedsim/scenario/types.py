@@ -21,7 +21,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
 from fedsim.core.config.class_cache import cache_per_class
-from fedsim.core.config.tagged import OneOf, Tagged
+from fedsim.core.config.tagged import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
 
@@ -60,7 +60,7 @@ class AllowedValues:
     def __post_init__(self) -> None:
         object.__setattr__(self, "allows_config", self.config_classes is not None or self.item_type is not None)
 
-    def choose_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
+    def choose_config_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
         """Return the config class that a scenario section selects by its `kind` or `name`, or None if there is none.
 
         For example, `{kind: ray}` selects `RayEngine`. Plugin paths are resolved against `folder`.
@@ -88,7 +88,7 @@ class AllowedValues:
         """Return whether this scenario key accepts plugins and `name` refers to one."""
         return self.extension_point is not None and self.extension_point.is_plugin_name(name)
 
-    def expand_bare_name(self, name: Any) -> Mapping[str, Any] | None:
+    def expand_shorthand_name(self, name: Any) -> Mapping[str, Any] | None:
         """Expand a scenario shorthand such as `fedavg` to `{name: fedavg}`. Return None if the value is no shorthand.
 
         If the key also accepts plain values, only the name of a config class or a plugin is a shorthand.
@@ -100,7 +100,7 @@ class AllowedValues:
 
 
 @dataclass(frozen=True)
-class DefaultTag:
+class DefaultConfigClassMarker:
     """A type annotation marker that names the config class to use if a section omits its `kind` or `name`."""
 
     tag: str
@@ -139,7 +139,7 @@ def _mark_default_config_class(annotation: Any, default: Any) -> Any:
     This matters only for keys that allow several config classes, such as `engine`.
     """
     tag = getattr(default, get_allowed_values(annotation).tag_key or "", None) if is_dataclass(default) else None
-    return Annotated[annotation, DefaultTag(tag)] if isinstance(tag, str) else annotation
+    return Annotated[annotation, DefaultConfigClassMarker(tag)] if isinstance(tag, str) else annotation
 
 
 @lru_cache(maxsize=1024)
@@ -154,14 +154,14 @@ def get_allowed_values(annotation: Any) -> AllowedValues:
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
-        tagged = next((mark for mark in marks if isinstance(mark, Tagged)), None)
-        default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
+        tagged = next((mark for mark in marks if isinstance(mark, TaggedConfigUnion)), None)
+        default_tag = next((mark.tag for mark in marks if isinstance(mark, DefaultConfigClassMarker)), None)
         if tagged is not None:
             one_of = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             expander = one_of.expand_shorthand or partial(_expand_shorthand_to_mapping, tagged.key)
             return AllowedValues(
                 tagged.key,
-                tagged.get_members(inner),
+                tagged.get_config_classes(inner),
                 extension_point=_get_plugin_extension_point(one_of),
                 name_expander=expander,
                 default_tag=default_tag,
@@ -203,19 +203,19 @@ def _merge_allowed_values(a: AllowedValues, b: AllowedValues) -> AllowedValues:
     )
 
 
-def get_value_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
+def get_option_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
     """Return the type annotation of one option in a scenario section, or None if the option is unknown."""
-    cls = get_allowed_values(annotation).choose_class(mapping, folder)
+    cls = get_allowed_values(annotation).choose_config_class(mapping, folder)
     key = get_config_keys(cls).get(name) if cls is not None else None
     return key.annotation if key else None
 
 
 @lru_cache(maxsize=8)
-def map_keys_to_paths(root: type) -> dict[str, str]:
+def map_option_names_to_dotted_keys(root: type) -> dict[str, str]:
     """Map each option name in a config to its full dotted key, for hints about keys in the wrong section.
 
     >>> from fedsim.scenario import Scenario
-    >>> map_keys_to_paths(Scenario)["lr"], map_keys_to_paths(Scenario)["cutoff"]
+    >>> map_option_names_to_dotted_keys(Scenario)["lr"], map_option_names_to_dotted_keys(Scenario)["cutoff"]
     ('client.lr', 'strategy.cutoff')
     """
     paths: dict[str, str] = {}
@@ -259,10 +259,10 @@ def _list_allowed_config_classes(annotation: Any) -> list[type]:
     ]
 
 
-def get_summary_line(cls: type) -> str:
+def get_docstring_summary_line(cls: type) -> str:
     """Return the first line of a class's docstring.
 
-    >>> get_summary_line(DefaultTag)
+    >>> get_docstring_summary_line(DefaultConfigClassMarker)
     'A type annotation marker that names the config class to use if a section omits its `kind` or `name`.'
     """
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]

@@ -16,7 +16,7 @@ from pydantic_core import ErrorDetails
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_item_type, get_union_members
 from fedsim.core.config.spelling import resolve_field_name
-from fedsim.core.config.stored_input import is_stored_input
+from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PythonObject
@@ -29,10 +29,10 @@ from fedsim.scenario.tree import (
     Node,
     ScalarNode,
     SourceLocation,
-    expand_shorthand,
-    find_nearest_node,
-    is_unreadable,
-    to_plain_value,
+    expand_shorthand_to_mapping,
+    find_yaml_node_or_ancestor,
+    is_unreadable_value,
+    yaml_node_to_python_value,
 )
 from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 
@@ -66,7 +66,7 @@ class ValidationContext:
     expanded_shorthand: bool = False
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
-    def to_original_key_path(self, path: KeyPath) -> KeyPath:
+    def to_key_path_in_user_file(self, path: KeyPath) -> KeyPath:
         """Convert the key path of a validation error so that its `compare:` index matches the user's file.
 
         The indices can differ, because entries that override scenario keys are removed from `compare:` before
@@ -81,45 +81,45 @@ class ValidationContext:
 
         At most `MAX_PROBLEMS` errors are kept, and the last one says that this limit was reached.
         """
-        path = self.to_original_key_path(path)
+        path = self.to_key_path_in_user_file(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(location.file, location.line, location.column, ".".join(path), message))
 
 
-def validate_node(
+def validate_yaml_node(
     node: Node, annotation: Any, path: KeyPath, key_location: SourceLocation, report: ValidationContext
 ) -> Any:
     """Validate a parsed YAML node against a type annotation. Return its value, or INVALID after reporting errors.
 
     Missing keys are reported at `key_location`, the location of the node's own key.
     """
-    if is_unreadable(node):
+    if is_unreadable_value(node):
         return INVALID
     allowed = get_allowed_values(annotation)
     selects_class = allowed.config_classes is not None or allowed.extension_point is not None
     if (
         selects_class
         and isinstance(node, ScalarNode)
-        and isinstance(expanded := expand_shorthand(node, allowed), MappingNode)
+        and isinstance(expanded := expand_shorthand_to_mapping(node, allowed), MappingNode)
     ):
         node, key_location, report.expanded_shorthand = expanded, node.location, True
     if isinstance(node, MappingNode) and allowed.config_classes is not None:
         cls = _choose_config_class(node, allowed, path, key_location, report)
         # Assume the likely choice, to report the other problems in the same pass.
         if cls is None and (corrected := _correct_misspelled_kind_or_name(node, allowed)) is not None:
-            return validate_node(corrected, annotation, path, key_location, report)
+            return validate_yaml_node(corrected, annotation, path, key_location, report)
         return (
             INVALID if cls is None else validate_config(node, cls, path, key_location, report, allowed.config_classes)
         )
     if isinstance(node, ListNode) and allowed.item_type is not None:
         return _validate_list(node, allowed, path, report)
     if allowed.leaf_type is not None and not (allowed.allows_config and _is_yaml_mapping_required(node, allowed)):
-        value, errors = validate_leaf(to_plain_value(node), allowed.leaf_type)
+        value, errors = validate_plain_value(yaml_node_to_python_value(node), allowed.leaf_type)
         for subpath, message in errors:
-            inner = find_nearest_node(node, subpath)
-            if not is_unreadable(inner):
+            inner = find_yaml_node_or_ancestor(node, subpath)
+            if not is_unreadable_value(inner):
                 report.add_problem(
                     inner.location,
                     (*path, *subpath),
@@ -129,7 +129,7 @@ def validate_node(
     report.add_problem(
         node.location,
         path,
-        f"must be {_describe_mapping_form(allowed, to_plain_value(node))}, got {format_value(to_plain_value(node))}",
+        f"must be {_describe_mapping_form(allowed, yaml_node_to_python_value(node))}, got {format_value(yaml_node_to_python_value(node))}",
     )
     return INVALID
 
@@ -164,12 +164,12 @@ def validate_config(
             method = "find_problems" if hasattr(cls, "find_problems") else "problems"
             has_check = getattr(cls, method, None) not in (None, Strategy.find_problems)
             problems = list(getattr(config, method)()) if has_check else []
-            problems = [] if problems and is_stored_input() else problems
+            problems = [] if problems and is_loading_saved_scenario() else problems
     except (ScenarioError, PluginError, ValueError) as error:
         problems, valid = [("", str(error))], False
     for name, message in problems:
         subpath = tuple(filter(None, name.split(".")))
-        report.add_problem(find_nearest_node(node, subpath).location, (*path, *subpath), message)
+        report.add_problem(find_yaml_node_or_ancestor(node, subpath).location, (*path, *subpath), message)
     return config if valid and not problems else INVALID
 
 
@@ -206,7 +206,7 @@ def validate_keys(
     for name, spec in known.items():
         if name in node.entries:
             entry = node.entries[name]
-            values[name] = validate_node(entry.node, spec.annotation, (*path, name), entry.key_location, report)
+            values[name] = validate_yaml_node(entry.node, spec.annotation, (*path, name), entry.key_location, report)
         elif spec.required and complete:
             valid = False
             report.add_problem(key, (*path, name), f"is missing; {describe_expected_value(spec.annotation)}")
@@ -256,7 +256,7 @@ def _choose_config_class(
             )
         return allowed.config_classes.get(allowed.default_tag or "")
     tag = node.entries[allowed.tag_key].node
-    if is_unreadable(tag):
+    if is_unreadable_value(tag):
         return None
     given = tag.value if isinstance(tag, ScalarNode) else None
     if allowed.extension_point is not None and given not in allowed.config_classes and allowed.is_plugin_name(given):
@@ -274,7 +274,7 @@ def _choose_config_class(
             if isinstance(given, str)
             else ""
         )
-        message = f"must be one of {', '.join(names)}; got {format_value(to_plain_value(tag))}{hint}"
+        message = f"must be one of {', '.join(names)}; got {format_value(yaml_node_to_python_value(tag))}{hint}"
         report.add_problem(tag.location, (*path, allowed.tag_key), message)
         return None
     return allowed.config_classes[given]
@@ -291,7 +291,7 @@ def _suggest_equivalent_builtin(name: str, allowed: AllowedValues) -> str:
 def _correct_misspelled_kind_or_name(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
     """Return a copy of a scenario section with a misspelled `kind` or `name` corrected, or None if none is similar."""
     tag = node.entries.get(str(allowed.tag_key))
-    given = to_plain_value(tag.node) if tag is not None else None
+    given = yaml_node_to_python_value(tag.node) if tag is not None else None
     if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
         return None
     closest = find_closest_name(given, allowed.config_classes or ())
@@ -325,7 +325,7 @@ def _resolve_plugin_config(
 
 def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report: ValidationContext) -> Any:
     values = [
-        validate_node(item, allowed.item_type, (*path, str(number)), item.location, report)
+        validate_yaml_node(item, allowed.item_type, (*path, str(number)), item.location, report)
         for number, item in enumerate(node.items)
     ]
     shortest, longest = get_length_limits(allowed.length_constraints)
@@ -333,12 +333,14 @@ def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report
         report.add_problem(
             node.location,
             path,
-            f"must be a list of length {shortest} or more, got {format_value(to_plain_value(node))}",
+            f"must be a list of length {shortest} or more, got {format_value(yaml_node_to_python_value(node))}",
         )
         return INVALID
     if longest and len(values) > longest:
         report.add_problem(
-            node.location, path, f"must be a list of length {longest} or less, got {format_value(to_plain_value(node))}"
+            node.location,
+            path,
+            f"must be a list of length {longest} or less, got {format_value(yaml_node_to_python_value(node))}",
         )
         return INVALID
     if any(value is INVALID for value in values):
@@ -390,14 +392,14 @@ def build_validator(annotation: Any) -> TypeAdapter[Any]:
         return TypeAdapter(Any)
 
 
-def validate_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
+def validate_plain_value(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
     """Validate a plain scenario value, such as a number or a list, against a type annotation.
 
     Return the converted value and a list of (key path, error message).
 
-    >>> validate_leaf(3, float)
+    >>> validate_plain_value(3, float)
     (3.0, [])
-    >>> validate_leaf([1, "x"], list[int])
+    >>> validate_plain_value([1, "x"], list[int])
     (None, [(('1',), "must be a whole number, got 'x'")])
     """
     # Only for JSON input does strict mode convert a list to a tuple. It still rejects a string as a number.

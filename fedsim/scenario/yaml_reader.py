@@ -25,7 +25,7 @@ from fedsim.scenario.tree import (
     SourceKind,
     SourceLocation,
     UnreadableValue,
-    to_plain_value,
+    yaml_node_to_python_value,
 )
 
 MAX_BYTES = 16 * 1024 * 1024
@@ -271,7 +271,7 @@ class _TreeBuilder:
     def _read_key_name(self, key: Node) -> str | None:
         if isinstance(key, ScalarNode) and isinstance(key.value, str):
             return key.value
-        text = format_value(to_plain_value(key))
+        text = format_value(yaml_node_to_python_value(key))
         self._report_problem(
             key.location,
             f"a key must be text, got {text}; put it in quotes to use it as text",

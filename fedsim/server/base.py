@@ -138,7 +138,7 @@ class ServerStrategy(Strategy):
         model = arrays.build_array_record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
 
-    def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
+    def predict_extra_traffic_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         return 0, 0
 
@@ -146,7 +146,7 @@ class ServerStrategy(Strategy):
         """Return the server's models, each with the ids of the clients that use it; None stands for all clients."""
         return ((state.params, None),)
 
-    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the means of per-client vectors that the server updates incrementally, to check their rounding error.
 
         An example is FedVARP's mean of the clients' stored updates. Each item has the name of the vector, its running
@@ -180,7 +180,7 @@ class ServerStrategy(Strategy):
         """Skip Flower's start-up summary, because fedsim's own log describes the strategy."""
 
 
-def sum_in_order(vectors: Sequence[Vector | Sequence[float]]) -> Vector | None:
+def sum_vectors_in_order(vectors: Sequence[Vector | Sequence[float]]) -> Vector | None:
     """Add up vectors one by one in float64, so that the rounding is reproducible. Return None if there are none."""
     if not vectors:
         return None

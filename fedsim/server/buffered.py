@@ -26,9 +26,9 @@ from fedsim.core import Cohort, Failure, Reply, Task
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
-from fedsim.core.messages import BufferedWork, JobAssignment
+from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
 from fedsim.core.sums import MODEL_LAG
-from fedsim.participation.buffered.jobs import Job, ScheduleCursor, ServerStep, list_clients
+from fedsim.participation.buffered.jobs import ScheduleCursor, ServerStep, TrainingJob, list_client_ids_of_jobs
 from fedsim.server.base import JobsInFlight, ModelVersion, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
@@ -63,20 +63,20 @@ class BufferedStrategy(RuleStrategy):
             self._lane_size = grid.call_nodes("get_lane_size", {0: ()})[0]
         return super().choose_participants(server_round, grid)
 
-    def choose_tasks(self, server_round: int) -> dict[int, Task]:
+    def build_node_training_tasks(self, server_round: int) -> dict[int, Task]:
         """Return the training task of each node whose clients deliver an update in this asynchronous server step.
 
         The current global model is also stored, for the clients that start training from it.
         """
-        state, step = self.state, self.cursor.move_to(server_round)
+        state, step = self.state, self.cursor.move_to_server_step(server_round)
         assert state is not None, "`initialize_state` must be called first"
         assert state.in_flight is not None
         self._versions = {**state.in_flight.versions, server_round - 1: self._snapshot_global_model(state, step)}
         self._slots = dict(zip(state.in_flight.trained.tolist(), state.in_flight.slots.tolist(), strict=True))
-        arrivals: dict[int, list[Job]] = {}
+        arrivals: dict[int, list[TrainingJob]] = {}
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
-        tasks = super().choose_tasks(server_round)
+        tasks = super().build_node_training_tasks(server_round)
         ahead = self._choose_client_jobs_to_train_early(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
@@ -85,7 +85,7 @@ class BufferedStrategy(RuleStrategy):
         orders = {v: replace(order, per_client={}) for v in models if (order := self._versions[v].order) is not None}
         for node, task in tasks.items():
             jobs = arrivals.get(node, [])
-            work = BufferedWork(
+            work = AsyncTrainingJobs(
                 self._build_job_assignments(jobs), self._build_job_assignments(ahead.get(node, [])), models, orders
             )
             tasks[node] = replace(
@@ -103,7 +103,7 @@ class BufferedStrategy(RuleStrategy):
         """
         jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
         order = (
-            self.build_instructions(state, Cohort(step.number, list_clients(jobs))).to_float32()
+            self.build_client_instructions(state, Cohort(step.number, list_client_ids_of_jobs(jobs))).to_float32()
             if jobs
             else NO_INSTRUCTIONS
         )
@@ -116,7 +116,7 @@ class BufferedStrategy(RuleStrategy):
             return ModelVersion(state.params)
         return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
 
-    def _gather_client_instructions(self, jobs: Sequence[Job]) -> ClientInstructions:
+    def _gather_client_instructions(self, jobs: Sequence[TrainingJob]) -> ClientInstructions:
         """Return the per-client values that the strategy sent with the model when these training jobs started.
 
         In asynchronous training, a job is one client's local training, and it may have started several steps ago.
@@ -132,7 +132,9 @@ class BufferedStrategy(RuleStrategy):
             else NO_INSTRUCTIONS
         )
 
-    def _choose_client_jobs_to_train_early(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
+    def _choose_client_jobs_to_train_early(
+        self, arrivals: Mapping[int, Sequence[TrainingJob]]
+    ) -> dict[int, list[TrainingJob]]:
         """Choose the asynchronous training jobs (one client's local training each) that each node computes now.
 
         A node trains only if an update that arrives in this server step is not computed yet. For speed, it fills its
@@ -141,7 +143,7 @@ class BufferedStrategy(RuleStrategy):
         if not self._lane_size:
             return {}
         chosen = {node: [job for job in jobs if job.number not in self._slots] for node, jobs in arrivals.items()}
-        waiting: dict[int, list[Job]] = {node: [] for node, jobs in chosen.items() if jobs}
+        waiting: dict[int, list[TrainingJob]] = {node: [] for node, jobs in chosen.items() if jobs}
         if not waiting:
             return {}
         for number in self.cursor.in_flight.keys() - self._slots.keys():
@@ -159,11 +161,11 @@ class BufferedStrategy(RuleStrategy):
             self._slots.update(zip((job.number for job in chosen[node]), free, strict=False))
         return chosen
 
-    def _build_job_assignments(self, jobs: Sequence[Job]) -> tuple[JobAssignment, ...]:
-        return tuple(JobAssignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
+    def _build_job_assignments(self, jobs: Sequence[TrainingJob]) -> tuple[ClientTrainingJob, ...]:
+        return tuple(ClientTrainingJob(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
 
     def _choose_cohort(self, round: int) -> Cohort:
-        return self.cursor.move_to(round).cohort
+        return self.cursor.move_to_server_step(round).cohort
 
     def _build_sum_requests(self, state: ServerState, cohort: Cohort) -> dict[str, SumRequest]:
         """Return the weighted sums of client updates that the nodes must compute for an asynchronous server step.
@@ -184,7 +186,7 @@ class BufferedStrategy(RuleStrategy):
         delivered = {number for reply in replies for number in reply.jobs}
         return [
             position
-            for position, job in enumerate(self.cursor.move_to(invited.round).buffer)
+            for position, job in enumerate(self.cursor.move_to_server_step(invited.round).buffer)
             if job.number in delivered
         ]
 
@@ -216,10 +218,12 @@ class BufferedStrategy(RuleStrategy):
 
         Past versions of the global model are dropped once no client is training from them.
         """
-        outcome, step = super().step(server_round, replies), self.cursor.move_to(server_round)
+        outcome, step = super().step(server_round, replies), self.cursor.move_to_server_step(server_round)
         assert self.state is not None, "`step` sets the state"
         slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}
-        self._versions = {version: self._versions[version] for version in sorted(self.cursor.versions_in_flight)}
+        self._versions = {
+            version: self._versions[version] for version in sorted(self.cursor.model_versions_in_training)
+        }
         in_flight = JobsInFlight(self._versions, np.array([*slots], np.int64), np.array([*slots.values()], np.int64))
         self.state = replace(self.state, in_flight=in_flight)
         lost = (job for job in step.dropped if job.loss in ("crash", "message_loss"))

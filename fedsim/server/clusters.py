@@ -20,12 +20,12 @@ from fedsim.backends import arrays as records
 from fedsim.backends.grid import NodeGrid
 from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
-from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
-from fedsim.core.coefficients import Coefficients, replace_array
+from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
+from fedsim.core.coefficients import Coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids, Parameters, RuleState, RunConstant, Vector
 from fedsim.core.state import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
 from fedsim.core.sums import DELTA, group_by_node, sum_statistics_exactly
-from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_in_order
+from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_vectors_in_order
 from fedsim.server.strategy import RuleStrategy
 
 StrategyFactory = Callable[..., RuleStrategy]
@@ -57,7 +57,7 @@ class ClusterState(VariableSizeState):
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         cluster_of, params = arrays["of"], self.server_states[0].params
         states = (
-            self.strategy.create_cluster_strategy(np.flatnonzero(cluster_of == model)).initialize_state(params)
+            self.strategy.create_strategy_for_cluster(np.flatnonzero(cluster_of == model)).initialize_state(params)
             for model in range(count)
         )
         return replace(self, server_states=tuple(states))
@@ -112,7 +112,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         self._num_extra_models = 0
         self._per_client_arrays: frozenset[str] | None = None
 
-    def create_cluster_strategy(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
+    def create_strategy_for_cluster(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
         """Create the `RuleStrategy` that trains the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         indices = np.searchsorted(members, present)
@@ -127,7 +127,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         cluster_of = np.zeros(self.population.num_clients, np.int64)
         starts = [params, *(self._create_initial_model(number) for number in range(1, self.rule.num_initial_models))]
         states = tuple(
-            self.create_cluster_strategy(np.flatnonzero(cluster_of == k)).initialize_state(start)
+            self.create_strategy_for_cluster(np.flatnonzero(cluster_of == k)).initialize_state(start)
             for k, start in enumerate(starts)
         )
         self.state = self._build_mean_model_state(
@@ -145,7 +145,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             for k, cluster_state in enumerate(clusters.server_states)
         )
 
-    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield, for each client cluster, the means of per-client vectors that the server updates incrementally.
 
         An example is FedVARP's mean of the clients' stored updates. Each item is (name, mean, client weights).
@@ -153,7 +153,9 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         clusters: ClusterState = state.rule
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
-            for name, mean, weights in self.create_cluster_strategy(members).list_running_means(cluster_state, round):
+            for name, mean, weights in self.create_strategy_for_cluster(members).list_client_state_running_means(
+                cluster_state, round
+            ):
                 yield name, mean, self._expand_weights_to_all_clients(members, weights)
 
     def _expand_weights_to_all_clients(self, members: Ids, weights: Vector) -> Vector:
@@ -170,7 +172,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         state = self.state or self.initialize_state(arrays["params"].numpy())
         cohort = Cohort(server_round, self.participation(server_round))
         clusters: ClusterState = state.rule
-        query = self.rule.build_query(clusters.clustering, cohort)
+        query = self.rule.request_clustering_data(clusters.clustering, cohort)
         self._num_extra_models = self._count_extra_model_downloads(clusters, query)
         if query is not None:
             clustering, placement = self.rule.assign_clients(
@@ -185,7 +187,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             members = np.flatnonzero(clusters.cluster_of == model)
             if not len(members):
                 continue
-            strategy = self.create_cluster_strategy(members, cohort)
+            strategy = self.create_strategy_for_cluster(members, cohort)
             strategy.state = cluster_state  # Strategies are recreated in each round, because the members can change.
             cluster_messages = list(
                 strategy.configure_train(
@@ -197,7 +199,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         return messages
 
     def _collect_clustering_features(
-        self, query: ClientQuery, clusters: ClusterState, round: int, grid: NodeGrid
+        self, query: ClusteringDataRequest, clusters: ClusterState, round: int, grid: NodeGrid
     ) -> npt.NDArray[Any]:
         """Return the data on which clients are clustered, one row per client: losses under all models, or updates."""
         clients = np.arange(len(clusters.cluster_of)) if query.clients is None else query.clients
@@ -239,7 +241,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         count = self.population.num_clients
         if self._per_client_arrays is None:
             empty_state = flatten_state(
-                self.create_cluster_strategy(np.arange(count)).initialize_state(np.zeros(0, np.float32))
+                self.create_strategy_for_cluster(np.arange(count)).initialize_state(np.zeros(0, np.float32))
             )
             self._per_client_arrays = frozenset(
                 name for name, item in empty_state.items() if item.ndim and len(item) == count
@@ -257,7 +259,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             ):  # Unchanged members: keep the state as is.
                 states.append(clusters.server_states[origin])
                 continue
-            strategy = self.create_cluster_strategy(members)
+            strategy = self.create_strategy_for_cluster(members)
             member_arrays = {name: item[members] for name, item in client_arrays.items()}
             moved = restore_state(
                 strategy.initialize_state(clusters.server_states[origin].params), {**before[origin], **member_arrays}
@@ -271,12 +273,14 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         """Recompute a cluster's means of its clients' stored updates or control variates, after its clients changed."""
 
         def recompute_mean(name: str, shares: Vector) -> Vector:
-            return grid.recompute_memory_sum(self._expand_weights_to_all_clients(strategy.client_ids, shares), name)
+            return grid.recompute_stored_update_sum(
+                self._expand_weights_to_all_clients(strategy.client_ids, shares), name
+            )
 
         if strategy.correction is not None:
             correction_state = state.correction
             for name, mean in strategy.correction.get_stored_vector_means(correction_state).items():
-                correction_state = replace_array(
+                correction_state = replace_array_in_state(
                     correction_state, mean, recompute_mean(name, strategy.population.weights)
                 )
             state = replace(
@@ -285,11 +289,11 @@ class ClusterStrategy(ServerStrategy, RunConstant):
         running_mean = strategy.rule.get_stored_update_mean(state.rule)
         if running_mean is None:
             return state
-        scale = strategy.compute_lr_rescaling(
+        scale = strategy.compute_stored_update_lr_scales(
             state, round - 1
         )  # The state still has the previous round's learning rate.
         weights = strategy.population.weights if scale is None else strategy.population.weights * scale
-        return replace(state, rule=replace_array(state.rule, running_mean, recompute_mean(DELTA, weights)))
+        return replace(state, rule=replace_array_in_state(state.rule, running_mean, recompute_mean(DELTA, weights)))
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Aggregate the clients' updates into the model of their cluster, and return the round's details.
@@ -306,7 +310,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             states[cluster.model] = cluster.strategy.state
         before, clusters = self._round_state, replace(self._round_state, server_states=tuple(states))
         self.state = self._build_mean_model_state(clusters)
-        vectors = {"cluster": clusters.cluster_of, **self.rule.get_report_arrays(clusters.clustering)}
+        vectors = {"cluster": clusters.cluster_of, **self.rule.get_cluster_plot_data(clusters.clustering)}
         combined = (
             replace(results[0], previous_rule_state=before)
             if len(results) == 1
@@ -323,19 +327,19 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             extra_bytes=self._add_cluster_model_downloads(combined.extra_bytes, self._num_extra_models),
         )
 
-    def predict_extra_bytes(self, round: int) -> tuple[int, int] | None:
+    def predict_extra_traffic_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         assert self.state is not None, "`initialize_state` must be called first"
         clusters: ClusterState = self.state.rule
         num_extra_models = self._count_extra_model_downloads(
-            clusters, self.rule.build_query(clusters.clustering, Cohort(round, np.zeros(1, np.int64)))
+            clusters, self.rule.request_clustering_data(clusters.clustering, Cohort(round, np.zeros(1, np.int64)))
         )
-        cluster_bytes = self.create_cluster_strategy(np.arange(self.population.num_clients)).predict_extra_bytes(
-            round, clusters.server_states[0]
-        )
+        cluster_bytes = self.create_strategy_for_cluster(
+            np.arange(self.population.num_clients)
+        ).predict_extra_traffic_bytes(round, clusters.server_states[0])
         return self._add_cluster_model_downloads(cluster_bytes, num_extra_models)
 
-    def _count_extra_model_downloads(self, clusters: ClusterState, query: ClientQuery | None) -> int:
+    def _count_extra_model_downloads(self, clusters: ClusterState, query: ClusteringDataRequest | None) -> int:
         """Return how many models of other clusters each client downloads, to find the cluster with the lowest loss."""
         return len(clusters.server_states) - 1 if query is not None and query.kind == "losses" else 0
 
@@ -381,8 +385,8 @@ class ClusterStrategy(ServerStrategy, RunConstant):
                 self._cohort.round, clients[order], sum_statistics_exactly(reply.statistics for reply in replies)
             ),
             previous_rule_state=before,
-            update=sum_in_order(weighted_updates),
-            cohort_sum=sum_in_order(sums),
+            update=sum_vectors_in_order(weighted_updates),
+            cohort_sum=sum_vectors_in_order(sums),
             replies=replies,
             failures=tuple(failure for result in results for failure in result.failures),
             coefficients=self._combine_client_coefficients(shares, results, order),

@@ -14,12 +14,12 @@ from flwr.app.exception import AppExitException
 from flwr.serverapp import Grid
 
 from fedsim.backends import arrays, records
-from fedsim.backends.flower_strategy_messages import ARRAYS, METRICS, to_named_arrays
-from fedsim.backends.grid import cast_to_messages
+from fedsim.backends.flower_strategy_messages import ARRAYS, METRICS, params_to_named_arrays
+from fedsim.backends.grid import cast_replies_to_flower_messages
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.core.sums import sum_statistics_exactly
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.randomness import restoring_global_generators
@@ -73,7 +73,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
             return []
         nodes = sorted(grid.get_node_ids())
         self._first_node_id = nodes[0]  # The nodes have consecutive ids, in the order of the clients.
-        model = to_named_arrays(self.layout, state.params)
+        model = params_to_named_arrays(self.layout, state.params)
         with _seed_global_generators(self.seed, server_round):
             messages = list(
                 self.flower_strategy.configure_train(
@@ -93,7 +93,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Aggregate a round's replies with the Flower strategy, and return the round's details for the metrics."""
-        return self._aggregate_in_client_order(server_round, cast_to_messages(replies))[0]
+        return self._aggregate_in_client_order(server_round, cast_replies_to_flower_messages(replies))[0]
 
     def _aggregate_in_client_order(
         self, server_round: int, replies: Iterable[Message]
@@ -138,7 +138,7 @@ class FlowerBuiltinStrategy(ServerStrategy):
             update=params.astype(np.float64) - old if received else None,
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
             replies=tuple(received),
-            failures=tuple(Failure(**records.decode_action(content)[1]) for content in failed),
+            failures=tuple(Failure(**records.decode_node_command(content)[1]) for content in failed),
             lora_error=adapters,
         )
         return outcome, averaged, metrics
@@ -172,7 +172,7 @@ class _AvailableClientsGrid:
 @contextmanager
 def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
     """Seed the global random generators, which Flower's strategies use, and restore them afterward."""
-    number = derive_key(seed, "stock", round)
+    number = derive_rng_key(seed, "stock", round)
     with restoring_global_generators():
         random.seed(number)
         np.random.seed(number % 2**32)  # noqa: NPY002 - Flower draws its privacy noise from this generator

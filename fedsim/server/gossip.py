@@ -17,8 +17,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from fedsim.backends.grid import cast_to_messages
-from fedsim.backends.records import count_message_bytes, decode_action, encode_action
+from fedsim.backends.grid import cast_replies_to_flower_messages
+from fedsim.backends.records import count_message_bytes, decode_node_command, encode_node_command
 from fedsim.core import ClusterLostError, Cohort, EnvironmentInfo, Failure, Reply, rng
 from fedsim.core.contracts import Ids
 from fedsim.strategies.gossip import Gossip, GossipState, RoundMessages
@@ -103,7 +103,7 @@ class GossipStrategy(Strategy):
         self._round = _RoundInProgress(present, Cohort(server_round, training), state)
         node_of_client = training % self.num_nodes
         contents = {
-            node: encode_action("train", {"round": server_round}, clients=training[node_of_client == node])
+            node: encode_node_command("train", {"round": server_round}, clients=training[node_of_client == node])
             for node in np.unique(node_of_client)
         }
         return self._build_messages(contents, MessageType.TRAIN, server_round, grid)
@@ -130,7 +130,7 @@ class GossipStrategy(Strategy):
         )
         return current.failures
 
-    def configure_merge(self, server_round: int, grid: Grid) -> Iterable[Message]:
+    def configure_neighbor_averaging(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Build the messages that tell each client which neighbors' models to average, and with which weights."""
         current = self._get_round_in_progress(server_round)
         assert current.cohort is not None
@@ -141,19 +141,19 @@ class GossipStrategy(Strategy):
         )
         contents = {}
         for node in range(self.num_nodes):
-            rows = current.exchange.rows.select(current.exchange.rows.clients % self.num_nodes == node)
+            rows = current.exchange.rows.select_rows(current.exchange.rows.clients % self.num_nodes == node)
             waiting = current.exchange.delayed.senders[current.exchange.delayed.receivers % self.num_nodes == node]
             senders, uses = np.unique(waiting, return_counts=True)  # A node stores each model only once.
             if len(rows.clients) or len(senders):
                 parts = {name: getattr(rows, name) for name in MIXING_ROW_FIELDS}
-                contents[node] = encode_action("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
+                contents[node] = encode_node_command("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
         return self._build_messages(contents, MERGE_MESSAGE_TYPE, server_round, grid)
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> GossipRoundResult:
         """Finish a gossip round after the clients have averaged their models, and return the round's details."""
         current = self._get_round_in_progress(server_round)
         assert current.cohort is not None, "the training replies must be received first"
-        assert current.exchange is not None, "`configure_merge` must be called first"
+        assert current.exchange is not None, "`configure_neighbor_averaging` must be called first"
         self.state = current.state
         return GossipRoundResult(
             invited=current.invited,
@@ -173,14 +173,14 @@ class GossipStrategy(Strategy):
         For this, each node shares the sum of its own clients' models.
         """
         return self._build_messages(
-            {node: encode_action("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid
+            {node: encode_node_command("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid
         )
 
     def configure_evaluate_models(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Build the messages that make each node evaluate its clients' models. Node 0 also evaluates the mean model."""
         sampled = self.sample_evaluated_clients(server_round)
         contents = {
-            node: encode_action("judge", {}, clients=sampled[sampled % self.num_nodes == node])
+            node: encode_node_command("judge", {}, clients=sampled[sampled % self.num_nodes == node])
             for node in range(self.num_nodes)
         }
         return self._build_messages(contents, EVALUATE_MESSAGE_TYPE, server_round, grid)
@@ -226,9 +226,9 @@ MIXING_ROW_FIELDS = ("clients", "starts", "senders", "sent", "weights", "targets
 def decode_replies(replies: Iterable[Message | Reply]) -> tuple[GossipReply, ...]:
     """Decode the Flower messages that the nodes returned in a gossip round, and sort them by node number."""
     decoded = []
-    for message in cast_to_messages(replies):
+    for message in cast_replies_to_flower_messages(replies):
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
-        _, values, arrays = decode_action(message.content)
+        _, values, arrays = decode_node_command(message.content)
         decoded.append(GossipReply(int(values["node"]), values, arrays, count_message_bytes(message.content)))
     return tuple(sorted(decoded, key=lambda reply: reply.node))

@@ -17,9 +17,9 @@ from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import LORA_CARRY_FACTORS
 from fedsim.core.state import pack_state, restore_state
-from fedsim.core.sums import ClientRows, NodeRequest, StoredRows, Sums, Vector
-from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
-from fedsim.models.lora.low_rank_products import compute_squared_norm_of_sum, sum_products
+from fedsim.core.sums import ClientRows, NodeRequest, StoredUpdatesRequest, Sums, Vector
+from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
+from fedsim.models.lora.low_rank_products import compute_squared_norm_of_sum, sum_matrix_products
 from fedsim.models.lora.methods.fedex import compute_aggregation_error_rank, factorize_aggregation_error
 from fedsim.server.base import LoraAggregationError, ServerState
 
@@ -53,7 +53,7 @@ def measure_aggregation_error(
     return LoraAggregationError(error, product)
 
 
-def compute_relative_error(result: LoraAggregationError) -> float:
+def compute_relative_aggregation_error(result: LoraAggregationError) -> float:
     """Return the relative error of averaging the LoRA factors B and A separately instead of their product B A.
 
     This is the norm of the error divided by the norm of the exact mean product, or 0 if that norm is 0.
@@ -80,7 +80,7 @@ class LoraServer:
     weights: Vector
     client_ids: Ids
 
-    def build_requests(self) -> dict[str, NodeRequest]:
+    def build_client_update_requests(self) -> dict[str, NodeRequest]:
         """Return the requests that make the nodes send each client's LoRA update individually, and not only sums.
 
         The server needs them to measure and correct the error of averaging the LoRA factors separately. They cause no
@@ -88,7 +88,7 @@ class LoraServer:
         """
         by_name: dict[str, NodeRequest] = {UPDATES_REQUEST: ClientRows()} if self.adapters.layer_names else {}
         if self.adapters.lora.updates_base_weights and self.rule.stores_updates:
-            by_name[STORED_UPDATES_REQUEST] = StoredRows()
+            by_name[STORED_UPDATES_REQUEST] = StoredUpdatesRequest()
         return by_name
 
     def build_instructions(self, cohort: Cohort, scale: Vector | None) -> ClientInstructions:
@@ -97,27 +97,27 @@ class LoraServer:
         A client keeps its stored update for the frozen matrix (A or B), and must rescale it if the learning rate has
         changed. `scale` (N,) holds each client's scale factor, or is None if nothing is rescaled.
         """
-        paused = self.count_paused_entries(cohort.round)
+        paused = self.count_frozen_parameters(cohort.round)
         return (
             ClientInstructions(per_client={LORA_CARRY_FACTORS: scale[cohort.clients]})
             if paused and scale is not None
             else ClientInstructions()
         )
 
-    def count_paused_entries(self, round: int) -> int:
+    def count_frozen_parameters(self, round: int) -> int:
         """Return the number of LoRA parameters that are frozen in a round, which clients neither train nor send."""
-        paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
+        paused = mask_parameters_frozen_in_round(self.adapters.lora, self.adapters.layout, round)
         return 0 if paused is None else int(paused.sum())
 
-    def mask_paused_factor(self, update: Vector | None, round: int) -> Vector | None:
+    def zero_frozen_factor_update(self, update: Vector | None, round: int) -> Vector | None:
         """Zero the entries of the server's update (d,) for the LoRA matrix (A or B) that is frozen in this round.
 
         Otherwise the clients' stored updates from earlier rounds would change the frozen matrix.
         """
-        paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
+        paused = mask_parameters_frozen_in_round(self.adapters.lora, self.adapters.layout, round)
         return update if update is None or paused is None else np.where(paused, 0.0, update)
 
-    def finish_step(
+    def correct_model_after_aggregation(
         self,
         before: ServerState,
         after: ServerState,
@@ -149,7 +149,7 @@ class LoraServer:
         assert update_coefficients is not None, "a scenario with a moving base has a linear rule"
         coefficients, rows = rate * update_coefficients.fresh, sums[UPDATES_REQUEST]
         if update_coefficients.stale is not None:
-            ids, stored = StoredRows.split_result(sums[STORED_UPDATES_REQUEST])
+            ids, stored = StoredUpdatesRequest.split_ids_and_updates(sums[STORED_UPDATES_REQUEST])
             coefficients = np.concatenate(
                 [coefficients, rate * update_coefficients.stale[np.searchsorted(self.client_ids, ids)]]
             )
@@ -166,16 +166,18 @@ class LoraServer:
         params = params.copy()
         with np.errstate(over="ignore", invalid="ignore"):
             for residual, changes in zip(
-                self.adapters.iterate_base_residuals(params), self.adapters.iterate_factor_updates(rows), strict=True
+                self.adapters.iterate_base_weight_residuals(params),
+                self.adapters.iterate_factor_updates(rows),
+                strict=True,
             ):
-                residual += self.adapters.lora.scale * sum_products(
+                residual += self.adapters.lora.scale * sum_matrix_products(
                     *factorize_aggregation_error(coefficients, *changes)
                 )
         return params
 
     def _restore_frozen_lora_factor(self, before: ServerState, after: ServerState, round: int) -> ServerState:
         """Undo what weight decay and the server optimizer did to the LoRA factor that is frozen in this round."""
-        paused = find_paused_entries(self.adapters.lora, self.adapters.layout, round)
+        paused = mask_parameters_frozen_in_round(self.adapters.lora, self.adapters.layout, round)
         if paused is None:
             return after
         params = after.params.copy()

@@ -28,18 +28,18 @@ import numpy as np
 
 from fedsim.core.contracts import Parameters
 from fedsim.core.sums import Vector
-from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
+from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.models.lora.low_rank_products import (
     compute_inner_products,
     compute_squared_norm_of_sum,
     compute_squared_norms,
     matmul_reproducibly,
-    sum_products,
+    sum_matrix_products,
 )
 
 
 @dataclass(frozen=True)
-class LoraProductDistances:
+class LoraWeightChangeDistances:
     """Measures squared distances between updates of LoRA factors by the change that they cause in the layers' weights.
 
     `params` is the current model, and `rate` is the server's learning rate.
@@ -58,7 +58,7 @@ class LoraProductDistances:
             compute_squared_norm_of_sum(*_factorize_weight_changes(*factors, *change, self.rate))
             for factors, change in layers
         )
-        return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_factor_mask] ** 2).sum())
+        return self.adapters.lora.scale**2 * total + float((update[self.adapters.non_lora_parameter_mask] ** 2).sum())
 
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distances from which the bias and variance of sampled LoRA updates are estimated.
@@ -68,28 +68,28 @@ class LoraProductDistances:
         sample's change.
         """
         mean = updates.mean(axis=0)
-        deviations, others, scale = updates - mean, self.adapters.non_factor_mask, self.adapters.lora.scale
+        deviations, others, scale = updates - mean, self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
         for b, a, d_b, d_a, offset in self._iterate_bias_variance_terms(mean, deviations, target):
-            covariance = self.rate / len(updates) * sum_products(d_b, d_a)
+            covariance = self.rate / len(updates) * sum_matrix_products(d_b, d_a)
             left, right = _factorize_weight_changes(b, a, d_b, d_a, self.rate)
             cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
             squares += scale**2 * (compute_squared_norms(left, right) - 2 * cross + (covariance**2).sum())
             distance += scale**2 * float(((offset + covariance) ** 2).sum())
         return distance, np.maximum(squares, 0.0)
 
-    def compute_exact_moments(
+    def compute_exact_bias_and_variance(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
     ) -> tuple[float, float]:
         """Return the exact squared bias and variance of the weight change when clients take part independently.
 
         The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
         """
-        q, others, scale = p * (1 - p), self.adapters.non_factor_mask, self.adapters.lora.scale
+        q, others, scale = p * (1 - p), self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
         for b, a, u_b, u_a, offset in self._iterate_bias_variance_terms(mean, contributions, target):
-            covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
+            covariance = self.rate * sum_matrix_products(q[:, None, None] * u_b, u_a)
             single = compute_squared_norms(
                 *_factorize_weight_changes(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None])
             )
@@ -113,16 +113,20 @@ class LoraProductDistances:
         layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
         for (b, a), (mean_b, mean_a), row_changes, target_change in zip(*layers, strict=True):
             moved = b + self.rate * mean_b, a + self.rate * mean_a
-            yield *moved, *row_changes, -sum_products(*_factorize_weight_changes(*moved, *target_change, self.rate))
+            yield (
+                *moved,
+                *row_changes,
+                -sum_matrix_products(*_factorize_weight_changes(*moved, *target_change, self.rate)),
+            )
 
 
-def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
+def embed_lora_updates_as_vectors(adapters: AdapterLayout, params: Parameters, rows: Vector) -> Vector:
     """Represent k LoRA updates by vectors of length k that have the same inner products as their weight changes.
 
     If the server corrects the base weights, as in FedEx-LoRA, the model changes by a linear combination of these weight
     changes. Their bias and variance can then be measured with ordinary Euclidean distances.
     """
-    others = rows[:, adapters.non_factor_mask]
+    others = rows[:, adapters.non_lora_parameter_mask]
     gram = matmul_reproducibly(others, others.T)
     for factors, change in zip(adapters.iterate_factors(params), adapters.iterate_factor_updates(rows), strict=True):
         gram += adapters.lora.scale**2 * compute_inner_products(*_factorize_weight_changes(*factors, *change, 1.0))
@@ -133,9 +137,9 @@ def embed_weight_changes(adapters: AdapterLayout, params: Parameters, rows: Vect
     return embedded
 
 
-def zero_paused_factor(adapters: AdapterLayout, rows: Vector, round: int) -> Vector:
+def zero_frozen_lora_factor(adapters: AdapterLayout, rows: Vector, round: int) -> Vector:
     """Zero the entries of model updates (..., d) for the LoRA matrix (A or B) that is frozen in a round."""
-    paused = find_paused_entries(adapters.lora, adapters.layout, round)
+    paused = mask_parameters_frozen_in_round(adapters.lora, adapters.layout, round)
     return rows if paused is None else np.where(paused, 0.0, rows)
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.core import Layout, Rule
 from fedsim.core.contracts import Vector
 from fedsim.optimizers.server import ServerStepInfo
-from fedsim.plugins.extension_point import copy_for_plugin
+from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.server.base import ServerState
 
 
@@ -32,7 +32,9 @@ def update_model(
     size = len(state.params) - (0 if layout is None else layout.buffers.size)
     params, buffers, optimizer = state.params[:size], state.params[size:], state.optimizer
     if rule.server_optimizer is not None:
-        update, server = copy_for_plugin(rule.server_optimizer, (update, ServerStepInfo(round, params, rate, layout)))
+        update, server = copy_value_if_passed_to_plugin(
+            rule.server_optimizer, (update, ServerStepInfo(round, params, rate, layout))
+        )
         if update is None:
             optimizer, update = rule.server_optimizer.apply_without_update(optimizer, server)
         else:

@@ -21,7 +21,7 @@ def build_server_noise(scenario: Scenario, population: Population) -> GaussianSu
     if not isinstance(rule, FedAvg) or not rule.server_noise:
         return None
     assert bound is not None, "validation rejects noise without a bound"
-    return GaussianSumNoise(scenario.seed, rule.server_noise * compute_largest_coefficient(rule, population) * bound)
+    return GaussianSumNoise(scenario.seed, rule.server_noise * compute_max_aggregation_weight(rule, population) * bound)
 
 
 def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
@@ -47,7 +47,7 @@ def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: 
     return {"dp_epsilon": compute_epsilon("poisson", sampling_rate, sigma, rounds, rule.dp_delta)}
 
 
-def compute_largest_coefficient(rule: FedAvg, population: Population) -> float:
+def compute_max_aggregation_weight(rule: FedAvg, population: Population) -> float:
     """Return the largest aggregation weight that any client's update can have, to calibrate the privacy noise.
 
     The sensitivity of the aggregated update is this weight times the clipping norm of a client's update.

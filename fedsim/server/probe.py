@@ -43,18 +43,18 @@ from fedsim.core.config.serialization import format_short_value
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector, group_by_node
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.forecast import UpcomingBuffers
+from fedsim.participation.buffered.forecast import UpcomingCohortSampler
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.participation.resampling import get_independent_probabilities, make_cohort_sampler
-from fedsim.plugins.extension_point import copy_for_plugin
+from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.server.base import ServerState
-from fedsim.server.lora_probe import LoraProductDistances, embed_weight_changes, zero_paused_factor
+from fedsim.server.lora_probe import LoraWeightChangeDistances, embed_lora_updates_as_vectors, zero_frozen_lora_factor
 from fedsim.strategies import get_catalog
-from fedsim.strategies.shorthands.base import Shorthand
+from fedsim.strategies.shorthands.base import FedAvgVariant
 
 OWN_STRATEGY_TAG = "this"
 """The suffix of the bias and variance metrics of the run's own strategy, as in `probe_variance.this`."""
@@ -69,7 +69,7 @@ def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered:
     """
     rules: dict[str, Rule] = {}
     for name, rule in get_catalog().items():
-        if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
+        if issubclass(rule, FedAvgVariant):  # It aggregates like fedavg, which is already in the family.
             continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_option, fields(rule))):
             continue
@@ -190,7 +190,7 @@ class ProbeEstimate:
         return {f"probe_{name}.{tag}": value for name, value in self.to_dict().items()}
 
 
-def combine_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
+def combine_new_and_stored_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
     """Return the server's update as a weighted sum of the participants' new updates and all clients' stored updates.
 
     `fresh` and `stale` hold the new and the stored updates, with one row for each client of the run.
@@ -199,7 +199,7 @@ def combine_updates(coefficients: Coefficients, clients: Ids, fresh: Vector, sta
     return update if coefficients.stale is None else update + coefficients.stale @ stale
 
 
-def compute_nonlinear_update(
+def compute_nonlinear_rule_update(
     rule: Rule,
     state: RuleState,
     cohort: Cohort,
@@ -218,7 +218,7 @@ def compute_nonlinear_update(
     if correction is not None:
         method, method_state = correction
         sums = {name: request.compute(*inputs) for name, request in method.ask(method_state, cohort).items()}
-        _, update = method.step(method_state, cohort, sums, copy_for_plugin(method, update))
+        _, update = method.step(method_state, cohort, sums, copy_value_if_passed_to_plugin(method, update))
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
@@ -231,7 +231,7 @@ class DistanceMeasure(Protocol):
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distances from the mean of sampled updates to the ideal update and to each sample."""
 
-    def compute_exact_moments(
+    def compute_exact_bias_and_variance(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
     ) -> tuple[float, float]:
         """Return the exact squared bias and variance of an update under independent participation.
@@ -250,7 +250,7 @@ class _EuclideanDistances:
         mean = updates.mean(axis=0)
         return float(((mean - target) ** 2).sum()), ((updates - mean) ** 2).sum(axis=1)
 
-    def compute_exact_moments(
+    def compute_exact_bias_and_variance(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
     ) -> tuple[float, float]:
         return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
@@ -270,7 +270,7 @@ def estimate_bias_and_variance(
     return ProbeEstimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
 
 
-def compute_exact_moments(
+def compute_exact_bias_and_variance(
     get_coefficients: Callable[[Ids], Coefficients],
     p: Vector,
     fresh: Vector,
@@ -308,7 +308,7 @@ def compute_exact_moments(
             ):
                 return None
     contribution = c[:, None] * fresh + t[:, None] * stale
-    return distances.compute_exact_moments(s @ stale + p @ contribution, contribution, p, target)
+    return distances.compute_exact_bias_and_variance(s @ stale + p @ contribution, contribution, p, target)
 
 
 @dataclass(frozen=True)
@@ -366,7 +366,7 @@ class BiasVarianceProbe:
                 probabilities if probabilities is None or faults is None else probabilities * faults.success_probability
             )
         else:
-            self._draw_cohorts = UpcomingBuffers(arrivals, self.num_draws).sample
+            self._draw_cohorts = UpcomingCohortSampler(arrivals, self.num_draws).sample
         self.has_explicit_rules = scenario.probe.family is not None
         self.compared_rules = select_probed_rules(
             scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals)
@@ -379,7 +379,9 @@ class BiasVarianceProbe:
         """
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.compared_rules.items()}
 
-    def advance_compared_rules(self, compared_states: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
+    def advance_compared_rule_states(
+        self, compared_states: Mapping[str, RuleState], cohort: Cohort
+    ) -> dict[str, RuleState]:
         """Advance the states of the other aggregation rules that the probe compares, given a round's participants."""
         advanced = {}
         for tag, rule in self._list_compared_rules_with_state(compared_states).items():
@@ -421,14 +423,14 @@ class BiasVarianceProbe:
             )
         # A projection of the factors would not give their product.
         rows = self._collect_projected_updates(grid, params, round, rule_state, correction, self._unprojected)
-        fresh, stale = (zero_paused_factor(adapters, part, round) for part in rows)
+        fresh, stale = (zero_frozen_lora_factor(adapters, part, round) for part in rows)
         project = self.projection.apply
         factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.projection)
         if adapters.lora.updates_base_weights:
-            embedded = embed_weight_changes(adapters, params, np.concatenate([fresh, stale]))
+            embedded = embed_lora_updates_as_vectors(adapters, params, np.concatenate([fresh, stale]))
             model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)
         else:
-            distances = LoraProductDistances(adapters, params, self.rule.get_server_lr(round))
+            distances = LoraWeightChangeDistances(adapters, params, self.rule.get_server_lr(round))
             model = compare(fresh, stale, self._unprojected, distances)
         estimates = {
             tag: estimate.with_lora_factor_estimate(factors.estimates[tag]) for tag, estimate in model.estimates.items()
@@ -485,7 +487,7 @@ class BiasVarianceProbe:
 
             exact, noise = None, self.noise if tag == OWN_STRATEGY_TAG else None
             if is_linear and self.independent_probabilities is not None and (noise is None or distances is EUCLIDEAN):
-                exact = compute_exact_moments(
+                exact = compute_exact_bias_and_variance(
                     get_coefficients, self.independent_probabilities, fresh, stale, target, distances
                 )
             if exact is not None and noise is not None:
@@ -502,12 +504,14 @@ class BiasVarianceProbe:
             if is_linear:
                 weights = self.population.weights
                 updates = [
-                    combine_updates(compute_coefficients(rule, state, one, weights), one.clients, fresh, stale)
+                    combine_new_and_stored_updates(
+                        compute_coefficients(rule, state, one, weights), one.clients, fresh, stale
+                    )
                     for one in cohorts
                 ]
             else:
                 updates = [
-                    compute_nonlinear_update(rule, state, cohort, fresh, stale, nonlinear_correction)
+                    compute_nonlinear_rule_update(rule, state, cohort, fresh, stale, nonlinear_correction)
                     for cohort in cohorts
                 ]
                 updates = [self._zero_frozen_lora_factor(update, round) for update in updates]
@@ -520,7 +524,7 @@ class BiasVarianceProbe:
         return ProbeResult(estimates, distances.compute_squared_norm(target))
 
     def _zero_frozen_lora_factor(self, update: Vector, round: int) -> Vector:
-        return update if self.adapters is None else zero_paused_factor(self.adapters, update, round)
+        return update if self.adapters is None else zero_frozen_lora_factor(self.adapters, update, round)
 
     def _list_compared_rules_with_state(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
         """Return the aggregation rules that the probe compares and that have a state in `compared_states`.
@@ -533,7 +537,7 @@ class BiasVarianceProbe:
         self, noise: GaussianSumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
     ) -> Vector:
         """Draw privacy noise for one sampled cohort, and return the model update that this noise alone would cause."""
-        reseeded = replace(noise, seed=rng.derive_key(noise.seed, "probe noise", draw))
+        reseeded = replace(noise, seed=rng.derive_rng_key(noise.seed, "probe noise", draw))
         _, step = self.rule.step(
             state, cohort, reseeded.add_noise({"update": np.zeros(self.num_parameters)}, cohort.round)
         )

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 from flwr.app import Message, RecordDict
 
 from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTasks, RoundWork
-from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
 from fedsim.server.strategy import RuleStrategy
@@ -38,21 +38,21 @@ class PrecomputedRound:
     seconds: float
 
 
-def run_round_block(node: Node, strategy: RuleStrategy, first: int, last: int) -> list[PrecomputedRound]:
+def run_rounds_on_worker(node: Node, strategy: RuleStrategy, first: int, last: int) -> list[PrecomputedRound]:
     """Run the rounds `first` to `last` on one worker, and return their replies for the main process to replay."""
     nodes, results = {node.index: node}, []
     for round in range(first, last + 1):
         start, replies = perf_counter(), []
-        for index, task in strategy.choose_tasks(round).items():
+        for index, task in strategy.build_node_training_tasks(round).items():
             # The walk may reach a client of any node, so other nodes are created on demand.
-            nodes[index] = nodes.get(index) or node.create_sibling_node(index)
+            nodes[index] = nodes.get(index) or node.create_node_sharing_trainer(index)
             replies.append(nodes[index].train(task))
         strategy.step(round, replies)  # This advances only the host's copy. The driver repeats the step.
         results.append(PrecomputedRound(replies, perf_counter() - start))
     return results
 
 
-class RoundBlockGrid(NodeGrid):
+class MultiRoundBackend(NodeGrid):
     """A back end wrapper that has one worker run many consecutive rounds per message, to save communication time.
 
     All other calls go to the wrapped back end.
@@ -60,7 +60,7 @@ class RoundBlockGrid(NodeGrid):
 
     has_local_nodes: ClassVar[bool] = True
 
-    def __init__(self, hosts: HostedGrid, strategy: RuleStrategy, rounds: int, size: int) -> None:
+    def __init__(self, hosts: WorkerPoolGrid, strategy: RuleStrategy, rounds: int, size: int) -> None:
         super().__init__(hosts.num_nodes, hosts.notice)
         self._hosts, self._strategy, self._rounds = hosts, strategy, rounds
         self._max_block_rounds = max(
@@ -70,7 +70,7 @@ class RoundBlockGrid(NodeGrid):
         self.nodes_run_by_host = {"host-0": [*range(hosts.num_nodes)]}
         self._results: dict[int, PrecomputedRound] = {}
 
-    def send_work(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
         """Hold back a round's training tasks instead of sending them to a worker at once.
 
         To save communication, `collect` later has one worker run several consecutive rounds in one request.
@@ -89,7 +89,7 @@ class RoundBlockGrid(NodeGrid):
         if round not in self._results:
             last = min(round + self._block_rounds - 1, self._rounds)
             (results,) = self._hosts.call_nodes(
-                "run_function", {0: (run_round_block, self._strategy, round, last)}
+                "run_function", {0: (run_rounds_on_worker, self._strategy, round, last)}
             ).values()
             self._results = dict(enumerate(results, round))
             seconds_per_round = max(1e-9, sum(result.seconds for result in results) / len(results))

@@ -21,7 +21,7 @@ from fedsim.backends import records
 from fedsim.backends.grid import NodeGrid, RoundWork
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientInstructions
-from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array
+from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten_state
@@ -38,12 +38,12 @@ from fedsim.core.sums import (
 )
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.extension_point import PluginConfig, copy_for_plugin
+from fedsim.plugins.extension_point import PluginConfig, copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.lora import LoraServer
 from fedsim.server.model_update import update_model
-from fedsim.strategies.lr_rescaling import Rates, compute_rate_ratio, compute_rescaling_factors
+from fedsim.strategies.lr_rescaling import Rates, compute_lr_ratio, compute_rescaling_factors
 
 
 @dataclass
@@ -131,18 +131,18 @@ class RuleStrategy(ServerStrategy):
         )
         return self.state
 
-    def compute_lr_rescaling(self, state: ServerState, round: int) -> Vector | None:
+    def compute_stored_update_lr_scales(self, state: ServerState, round: int) -> Vector | None:
         """Return each client's factor for rescaling its stored update to a round's learning rate; None if unused."""
         if self.learning_rates is None or state.stored_in_round is None:
             return None
         return compute_rescaling_factors(self.learning_rates, state.stored_in_round, round)
 
-    def list_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
+    def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the means of per-client vectors that the server updates incrementally, as (name, mean, weights).
 
         Examples are FedVARP's mean of the clients' stored updates and SCAFFOLD's mean control variate.
         """
-        weights, scale = self.population.weights, self.compute_lr_rescaling(state, round)
+        weights, scale = self.population.weights, self.compute_stored_update_lr_scales(state, round)
         if self.correction is not None:
             for name, mean in self.correction.get_stored_vector_means(state.correction).items():
                 yield name, mean, weights
@@ -154,10 +154,10 @@ class RuleStrategy(ServerStrategy):
         """Return the server's state with its running mean of the stored updates rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
-        factor, mean = compute_rate_ratio(rates(round), rates(round - 1)), self.rule.get_stored_update_mean(state.rule)
+        factor, mean = compute_lr_ratio(rates(round), rates(round - 1)), self.rule.get_stored_update_mean(state.rule)
         if factor == 1.0 or mean is None:
             return state
-        return replace(state, rule=replace_array(state.rule, mean, factor * mean))
+        return replace(state, rule=replace_array_in_state(state.rule, mean, factor * mean))
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -165,7 +165,7 @@ class RuleStrategy(ServerStrategy):
         """Choose a round's participants, and build one training message for each node that holds some of them."""
         if self.state is None:
             self.initialize_state(arrays[records.PARAMS].numpy())
-        tasks = self.choose_tasks(server_round)
+        tasks = self.build_node_training_tasks(server_round)
         model, node_ids = self._build_model_record(arrays, tasks), sorted(grid.get_node_ids())
         return [
             Message(
@@ -182,16 +182,18 @@ class RuleStrategy(ServerStrategy):
 
         It holds the global model, and any other arrays that the strategy sends to all clients.
         """
-        assert self._round is not None, "`choose_tasks` starts a round"
+        assert self._round is not None, "`build_node_training_tasks` starts a round"
         return records.build_model_record(arrays, self._round.order)
 
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose a round's participants and return their training requests, as Flower messages if nodes are remote."""
         return (
-            self.choose_tasks(server_round) if grid.has_local_nodes else super().choose_participants(server_round, grid)
+            self.build_node_training_tasks(server_round)
+            if grid.has_local_nodes
+            else super().choose_participants(server_round, grid)
         )
 
-    def choose_tasks(self, server_round: int) -> dict[int, Task]:
+    def build_node_training_tasks(self, server_round: int) -> dict[int, Task]:
         """Choose a round's participants, and return a training task for each node (group of clients).
 
         A task says which of the node's clients train, and which weighted sums of their updates the node returns.
@@ -202,20 +204,25 @@ class RuleStrategy(ServerStrategy):
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
             state = self._rescale_stored_update_mean(self.learning_rates, state, server_round)
         cohort = self._choose_cohort(server_round)
-        requests, scale = self._build_sum_requests(state, cohort), self.compute_lr_rescaling(state, server_round)
+        requests, scale = (
+            self._build_sum_requests(state, cohort),
+            self.compute_stored_update_lr_scales(state, server_round),
+        )
         if scale is not None:
-            requests = {name: request.rescale_stored(scale, cohort.clients) for name, request in requests.items()}
+            requests = {
+                name: request.rescale_stored_updates(scale, cohort.clients) for name, request in requests.items()
+            }
         sum_plan = plan_sums(
             requests, len(cohort), rounds_stored=self.has_rounded_memories, needs_cohort_sum=self.measures_variance
         )
         if self._should_average_model_buffers:
             mean = LinearSum(self.population.weights[cohort.clients], of=TRAINED_BUFFERS)
             sum_plan = replace(sum_plan, requests={**sum_plan.requests, BUFFERS: mean})
-        order = self.build_instructions(state, cohort)
+        order = self.build_client_instructions(state, cohort)
         if self.lora is not None:
-            sum_plan = replace(sum_plan, requests={**sum_plan.requests, **self.lora.build_requests()})
+            sum_plan = replace(sum_plan, requests={**sum_plan.requests, **self.lora.build_client_update_requests()})
             order = order.merge(self.lora.build_instructions(cohort, scale))
-        everywhere = sum_plan.needs_all_nodes
+        everywhere = sum_plan.needs_reply_from_every_node
         if order is not NO_INSTRUCTIONS:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.to_float32()
@@ -292,7 +299,7 @@ class RuleStrategy(ServerStrategy):
             }
         return requests
 
-    def build_instructions(self, state: ServerState, cohort: Cohort) -> ClientInstructions:
+    def build_client_instructions(self, state: ServerState, cohort: Cohort) -> ClientInstructions:
         """Return the data that the aggregation rule and its drift correction send to the clients with the model."""
         instructions = self.rule.build_instructions(state.rule, cohort)
         return (
@@ -313,19 +320,21 @@ class RuleStrategy(ServerStrategy):
         sums = combine_node_replies(
             [reply.sums for reply in received], current.plan.requests, size, self.num_buffer_values
         )
-        raw_sums, correction_sums = current.plan.split_by_requester(sums)
+        raw_sums, correction_sums = current.plan.split_rule_and_correction_sums(sums)
         rule_sums = self._add_server_terms_to_sums(raw_sums, current.invited, received)
         rule_state, update = _run_checked_rule_step(self.rule, current.state.rule, cohort, rule_sums, size)
         state, update = self._apply_drift_correction(
             _record_round_of_stored_updates(current.state, cohort), cohort, correction_sums, update
         )
-        update = update if self.lora is None else self.lora.mask_paused_factor(update, server_round)
+        update = update if self.lora is None else self.lora.zero_frozen_factor_update(update, server_round)
         averaged = replace(self._average_model_buffers(state, cohort, sums), rule=rule_state)
         rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
         coefficients, adapters = self._compute_client_coefficients(current.state, cohort), None
         if self.lora is not None:
-            self.state, adapters = self.lora.finish_step(current.state, self.state, cohort, sums, coefficients, rate)
+            self.state, adapters = self.lora.correct_model_after_aggregation(
+                current.state, self.state, cohort, sums, coefficients, rate
+            )
         proportional = current.plan.cohort_sum
         return RoundResult(
             invited=current.invited,
@@ -343,7 +352,7 @@ class RuleStrategy(ServerStrategy):
             lora_error=adapters,
         )
 
-    def predict_extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
+    def predict_extra_traffic_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
         """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         state = state or self.state
         assert state is not None, "`initialize_state` must be called first"
@@ -356,11 +365,11 @@ class RuleStrategy(ServerStrategy):
         )
         size = len(state.params) - self.num_buffer_values
         return _count_extra_traffic_bytes(
-            self.build_instructions(state, one_client), sum_plan, size, self._count_frozen_lora_parameters(round)
+            self.build_client_instructions(state, one_client), sum_plan, size, self._count_frozen_lora_parameters(round)
         )
 
     def _count_frozen_lora_parameters(self, round: int) -> int:
-        return 0 if self.lora is None else self.lora.count_paused_entries(round)
+        return 0 if self.lora is None else self.lora.count_frozen_parameters(round)
 
     def _apply_drift_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
@@ -369,7 +378,7 @@ class RuleStrategy(ServerStrategy):
         if self.correction is None:
             return state, update
         after, update = self.correction.step(
-            state.correction, cohort, *copy_for_plugin(self.correction, (sums, update))
+            state.correction, cohort, *copy_value_if_passed_to_plugin(self.correction, (sums, update))
         )
         return replace(state, correction=after), update
 
@@ -404,7 +413,7 @@ class RuleStrategy(ServerStrategy):
         return (
             coefficients
             if self.learning_rates is None
-            else coefficients.rescale_stored(self.compute_lr_rescaling(before, cohort.round))
+            else coefficients.rescale_stored_updates(self.compute_stored_update_lr_scales(before, cohort.round))
         )
 
 
@@ -434,7 +443,7 @@ def _run_checked_rule_step(
     if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
     before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
-    after, update = rule.step(state, cohort, copy_for_plugin(rule, sums))
+    after, update = rule.step(state, cohort, copy_value_if_passed_to_plugin(rule, sums))
     if _compute_state_checksums(state) != before:
         raise PluginError(f"{where} changed the state of the aggregation rule in place; return a new state instead")
     if update is not None and np.shape(update) != (size,):

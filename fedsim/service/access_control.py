@@ -262,7 +262,7 @@ def _check_request_body_chunk(counter: JsonTokenCounter, chunk: bytes) -> Respon
     Return an error response if the body is malformed or has too many JSON tokens, and None otherwise.
     """
     try:
-        counter.count_chunk(chunk)
+        counter.count_tokens_in_chunk(chunk)
     except BodyTooComplexError as error:
         return _build_error_response(413, str(error))
     except ValueError as error:

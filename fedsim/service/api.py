@@ -13,11 +13,11 @@ from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from fedsim.analysis import per_client
 from fedsim.analysis.grouping import RunDescription, find_distinguishing_settings
-from fedsim.analysis.participation import compute_participation_grid, summarize_clients
-from fedsim.metrics.csv_text import escape_formula
+from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
+from fedsim.metrics.csv_text import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
 from fedsim.service import event_streams, run_comparison
-from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_json_errors
+from fedsim.service.errors import API_ERRORS, FORBIDDEN_ERROR, NOT_FOUND_ERROR, declare_error_responses_as_json
 from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -55,7 +55,7 @@ class ServiceState:
             raise HTTPException(404, "there is no run with this id; GET /api/runs lists the runs")
         return details
 
-    def reserve_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
+    def reserve_event_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
         """Count a live-update stream (server-sent events) against the server's limit on open streams, until it ends.
 
         Raise HTTP 503 if the limit is reached.
@@ -117,7 +117,7 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         rows, total = queries.list_runs(state.store, run_filter, limit, offset)
         response.headers["x-total-count"] = str(total)
         if spark:
-            main_metrics = queries.find_main_metrics(state.store, [row["id"] for row in rows])
+            main_metrics = queries.choose_headline_metrics(state.store, [row["id"] for row in rows])
             curves = queries.read_sparklines(state.store, main_metrics, spark)
             for row in rows:
                 row["spark"] = {"metric": main_metrics.get(row["id"]), "values": curves.get(row["id"], [])}
@@ -183,7 +183,7 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
 
     @router.get(
         "/runs/{run}/scenario",
-        responses=declare_json_errors({**API_ERRORS, **NOT_FOUND_ERROR}),
+        responses=declare_error_responses_as_json({**API_ERRORS, **NOT_FOUND_ERROR}),
         response_class=PlainTextResponse,
     )
     def scenario(run: str) -> str:
@@ -202,7 +202,7 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         polling.
         """
         state.read_run(run)
-        return JSONResponse(queries.read_rounds(state.store, run, since, limit))
+        return JSONResponse(queries.read_round_metrics(state.store, run, since, limit))
 
     @router.get("/runs/{run}/series", responses=NOT_FOUND_ERROR)
     def series(
@@ -211,9 +211,10 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
         """Return a run's curves by metric. Downsampling keeps the extremes and the last point."""
         state.read_run(run)
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
-        parts = queries.read_series(state.store, wanted)
+        parts = queries.read_metric_curves(state.store, wanted)
         return {
-            name: event_streams.downsample(points_of_metric, points) for (_, name), points_of_metric in parts.items()
+            name: event_streams.downsample_metric_curve(points_of_metric, points)
+            for (_, name), points_of_metric in parts.items()
         }
 
     @router.get("/runs/{run}/notices", responses=NOT_FOUND_ERROR)
@@ -242,13 +243,13 @@ def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> Non
         limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000,
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
-        return summarize_clients(state.store, run, state.read_run(run)["num_clients"], offset, limit)
+        return summarize_client_participation(state.store, run, state.read_run(run)["num_clients"], offset, limit)
 
     @router.get("/runs/{run}/client-scores", responses=NOT_FOUND_ERROR)
     def client_scores(run: str) -> dict[str, Any]:
         """Return curves of the latest per-client evaluation: by percentile, participation probability and absence."""
         state.read_run(run)
-        return per_client.describe_client_scores(state.store, run)
+        return per_client.build_client_score_plot_data(state.store, run)
 
     @router.get("/runs/{run}/participation", responses=NOT_FOUND_ERROR)
     def participation(
@@ -267,16 +268,16 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
     def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
         state.read_run(run)
-        return state.reserve_stream_slot(
+        return state.reserve_event_stream_slot(
             event_streams.stream_run_changes(state.store, run, 400, state.poll_s, state.closing.is_set)
         )
 
     def open_list_stream() -> AsyncIterator[ServerSentEvent]:
-        return state.reserve_stream_slot(
+        return state.reserve_event_stream_slot(
             event_streams.stream_run_list_changes(state.store, state.poll_s, state.closing.is_set)
         )
 
-    @router.get("/stream", responses=declare_json_errors(API_ERRORS), response_class=EventSourceResponse)
+    @router.get("/stream", responses=declare_error_responses_as_json(API_ERRORS), response_class=EventSourceResponse)
     async def stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_list_stream)],
     ) -> AsyncIterator[ServerSentEvent]:
@@ -286,7 +287,7 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
 
     @router.get(
         "/runs/{run}/stream",
-        responses=declare_json_errors({**API_ERRORS, **NOT_FOUND_ERROR}),
+        responses=declare_error_responses_as_json({**API_ERRORS, **NOT_FOUND_ERROR}),
         response_class=EventSourceResponse,
     )
     async def run_stream(
@@ -319,9 +320,9 @@ def _stream_csv(store: Store, run: str) -> Iterator[str]:
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(["run", "round", "metric", "value"])
     for metric in queries.list_metric_names(store, run):
-        parts = queries.read_series(store, {(run, metric): -1})
+        parts = queries.read_metric_curves(store, {(run, metric): -1})
         for rounds, values in parts.values():
-            run_cell, metric_cell = escape_formula(run), escape_formula(metric)
+            run_cell, metric_cell = escape_spreadsheet_formula(run), escape_spreadsheet_formula(metric)
             names = [run_cell] * len(rounds), rounds.tolist(), [metric_cell] * len(rounds), map(repr, values.tolist())
             writer.writerows(zip(*names, strict=True))
         yield text.getvalue()

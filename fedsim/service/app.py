@@ -10,7 +10,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from fedsim.service.access_control import AccessMiddleware, AccessRules
 from fedsim.service.api import ServiceState, build_routes
 from fedsim.service.assets import ASSETS
-from fedsim.service.errors import COMMON_ERRORS, UNAUTHORIZED_ERROR, declare_json_errors
+from fedsim.service.errors import COMMON_ERRORS, UNAUTHORIZED_ERROR, declare_error_responses_as_json
 from fedsim.service.prometheus import format_prometheus_text
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -73,13 +73,13 @@ def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
     @app.get("/healthz", responses=COMMON_ERRORS)
     def health() -> dict[str, str]:
         """Return the status `ok` if the results database responds."""
-        queries.read_change_fingerprint(store)
+        queries.read_run_list_fingerprint(store)
         return {"status": "ok"}
 
     @app.get(
         "/metrics",
         response_class=PlainTextResponse,
-        responses=declare_json_errors({**COMMON_ERRORS, **UNAUTHORIZED_ERROR}),
+        responses=declare_error_responses_as_json({**COMMON_ERRORS, **UNAUTHORIZED_ERROR}),
     )
     def metrics() -> Response:
         """Return metrics in the Prometheus text format."""

@@ -59,7 +59,7 @@ class Asset:
 
 
 @dataclass(frozen=True)
-class DisplayNamesModule(Asset):
+class MetricNamesScript(Asset):
     """A generated JavaScript module with the display names of the registered metrics."""
 
     @cached_property
@@ -70,7 +70,7 @@ class DisplayNamesModule(Asset):
 
 
 ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in DASHBOARD_FILES} | {
-    "words.js": DisplayNamesModule("fedsim.metrics", "words.js"),
+    "words.js": MetricNamesScript("fedsim.metrics", "words.js"),
     "look.css": Asset("fedsim.analysis", "page/look.css"),
     "plotly.min.js": Asset("plotly", "package_data/plotly.min.js"),
 }

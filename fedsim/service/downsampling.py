@@ -8,7 +8,7 @@ import numpy.typing as npt
 Indices = npt.NDArray[np.int64]
 
 
-def select_point_indices(values: npt.NDArray[np.float64], points: int) -> Indices:
+def select_downsampled_indices(values: npt.NDArray[np.float64], points: int) -> Indices:
     """Downsample a curve: return the indices of its first and last values and of the extremes in between.
 
     At most `points` indices are returned, or 4 if `points` is smaller.
@@ -16,7 +16,7 @@ def select_point_indices(values: npt.NDArray[np.float64], points: int) -> Indice
     The interior is split into equal bins, and each bin keeps its minimum and maximum, so that no spike is lost. A bin
     without a finite value keeps its first point.
 
-    >>> select_point_indices(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
+    >>> select_downsampled_indices(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
     [0, 2, 5, 7]
     """
     count = len(values)

@@ -58,7 +58,7 @@ FORBIDDEN_ERROR: ResponseDeclarations = {
 }
 
 
-def declare_json_errors(responses: ResponseDeclarations) -> ResponseDeclarations:
+def declare_error_responses_as_json(responses: ResponseDeclarations) -> ResponseDeclarations:
     """Return OpenAPI declarations that mark the error responses as JSON, for a route that otherwise returns text."""
     return {status: _declare_error_body_as_json(declared) for status, declared in responses.items()}
 

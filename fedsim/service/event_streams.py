@@ -10,7 +10,7 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
-from fedsim.service.downsampling import select_point_indices
+from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.service.run_comparison import to_json_list
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -42,7 +42,7 @@ PHASE_METRICS = (
 )  # fmt: skip
 
 
-def select_page_metrics(store: Store, run: str) -> list[str]:
+def select_dashboard_metrics(store: Store, run: str) -> list[str]:
     """Return the names of the metrics that the dashboard shows on a run's page."""
     reported = queries.list_metric_names(store, run)
     tagged = [name for name in reported if name.split(".")[0] in TAGGED_PAGE_METRICS and "." in name]
@@ -50,24 +50,24 @@ def select_page_metrics(store: Store, run: str) -> list[str]:
     return [name for name in PAGE_METRICS if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
 
 
-def build_snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
+def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the initial data for a run's dashboard page, and the last round of each metric curve.
 
     The data holds the curves and the average time spent in each phase of a round.
     """
-    curves = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
+    curves = queries.read_metric_curves(store, {(run, name): -1 for name in select_dashboard_metrics(store, run)})
     last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}
-    phases = queries.read_averages(store, run, PHASE_METRICS)
+    phases = queries.read_metric_means_over_rounds(store, run, PHASE_METRICS)
     return {
-        "series": {name: downsample(series, points) for (_, name), series in curves.items()},
+        "series": {name: downsample_metric_curve(series, points) for (_, name), series in curves.items()},
         "phases": phases,
     }, last_rounds
 
 
-def downsample(series: queries.Series, points: int) -> dict[str, Any]:
+def downsample_metric_curve(series: queries.Series, points: int) -> dict[str, Any]:
     """Reduce a metric's curve to at most `points` points for JSON, keeping the extremes and the last point."""
     rounds, values = series
-    indices = select_point_indices(values, points)
+    indices = select_downsampled_indices(values, points)
     return {"round": rounds[indices].tolist(), "value": to_json_list(values[indices])}
 
 
@@ -87,7 +87,7 @@ async def stream_run_changes(
             if now is None:
                 return
             if before is None or now[1] < before[1]:
-                content, last_rounds = await run_sync(build_snapshot, store, run, points)
+                content, last_rounds = await run_sync(build_initial_run_page_data, store, run, points)
                 yield _build_server_sent_event("snapshot", {**_build_run_progress_payload(now), **content})
             elif now != before:
                 content, new_last_rounds = await run_sync(_read_new_metric_values, store, run, last_rounds)
@@ -110,7 +110,7 @@ async def stream_run_list_changes(
     before: tuple[int, float, int] | None = None
     while not closing():
         try:
-            now = await run_sync(queries.read_change_fingerprint, store)
+            now = await run_sync(queries.read_run_list_fingerprint, store)
             if now != before:
                 yield _build_server_sent_event("changed", {"runs": now[0]})
             before = now
@@ -122,8 +122,8 @@ async def stream_run_list_changes(
 def _read_new_metric_values(
     store: Store, run: str, last_rounds: dict[str, int]
 ) -> tuple[dict[str, Any], dict[str, int]]:
-    wanted = {(run, name): last_rounds.get(name, -1) for name in select_page_metrics(store, run)}
-    curves = queries.read_series(store, wanted)
+    wanted = {(run, name): last_rounds.get(name, -1) for name in select_dashboard_metrics(store, run)}
+    curves = queries.read_metric_curves(store, wanted)
     new_points = {
         name: {"round": rounds.tolist(), "value": to_json_list(values)}
         for (_, name), (rounds, values) in curves.items()

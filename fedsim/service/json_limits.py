@@ -23,8 +23,8 @@ class JsonTokenCounter:
     """Counts the tokens of a JSON text that arrives in chunks. A string of any length is one token.
 
     >>> counter = JsonTokenCounter()
-    >>> counter.count_chunk(b'[{"a": "x,[')
-    >>> counter.count_chunk(b'y"}, {}]')
+    >>> counter.count_tokens_in_chunk(b'[{"a": "x,[')
+    >>> counter.count_tokens_in_chunk(b'y"}, {}]')
     >>> counter.events
     2
     """
@@ -37,7 +37,7 @@ class JsonTokenCounter:
         self._in_string = False
         self._escaped = False
 
-    def count_chunk(self, chunk: bytes) -> None:
+    def count_tokens_in_chunk(self, chunk: bytes) -> None:
         """Count the tokens in the next chunk of the JSON text.
 
         Raises BodyTooComplexError for too many events or tokens, and ValueError for a NUL byte or too deep nesting.

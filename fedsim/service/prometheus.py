@@ -15,7 +15,7 @@ from sqlalchemy import func, select
 from fedsim.metrics import METRICS
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.queries import RUNS, read_latest_values, read_series
+from fedsim.store.queries import RUNS, read_latest_metric_values, read_metric_curves
 
 MAX_EXPORTED_RUNS = 20
 """How many of the most recently updated runs are exported. This bounds the number of time series."""
@@ -45,7 +45,7 @@ class _RunMetricsCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Read the run counts and the runs' latest values from the database, and yield them as Prometheus metrics."""
         store = self._store
-        with store.reading() as connection:
+        with store.read_connection() as connection:
             states = connection.execute(select(RUNS.status, func.count()).group_by(RUNS.status)).all()
             columns = (RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.round, RUNS.updated)
             runs = connection.execute(
@@ -66,7 +66,7 @@ class _RunMetricsCollector(Collector):
                 labels_by_run[row.run], max(0.0, time.time() - row.updated)
             )  # clocks of two machines may differ
         yield from (round, age)
-        values = read_latest_values(store, [(run, name) for run in labels_by_run for name in GAUGES])
+        values = read_latest_metric_values(store, [(run, name) for run in labels_by_run for name in GAUGES])
         for name in GAUGES:
             gauge = GaugeMetricFamily(f"fedsim_{name}", _format_help_text(name), labels=LABELS)
             for run, labels in labels_by_run.items():
@@ -84,7 +84,7 @@ class _RunMetricsCollector(Collector):
             table.run, table.metric
         )
         traffic = CounterMetricFamily("fedsim_bytes", "Bytes sent so far, by direction", labels=[*LABELS, "direction"])
-        with self._store.reading() as connection:
+        with self._store.read_connection() as connection:
             for run, metric, total in connection.execute(query):
                 if total is not None:
                     traffic.add_metric([*labels_by_run[run], metric.removeprefix("bytes_")], total)
@@ -92,7 +92,7 @@ class _RunMetricsCollector(Collector):
         speed = GaugeMetricFamily(
             "fedsim_rounds_per_second", f"Speed over the last {SPEED_WINDOW_ROUNDS} rounds", labels=LABELS
         )
-        recent = read_series(
+        recent = read_metric_curves(
             self._store, {(run, "round_s"): reached[run] - SPEED_WINDOW_ROUNDS for run in labels_by_run}
         )
         for (run, _), (_, seconds) in recent.items():

@@ -8,13 +8,19 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.bands import ConfidenceBand, align_series, compute_band
-from fedsim.analysis.grouping import RunDescription, RunGroup, group_by_scenario
-from fedsim.analysis.paired import CONFIDENCE_LEVEL, ConfidenceInterval, adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.bands import ConfidenceBand, align_curves_by_round, compute_confidence_band
+from fedsim.analysis.grouping import RunDescription, SameScenarioRunGroup, group_runs_by_scenario
+from fedsim.analysis.paired import (
+    CONFIDENCE_LEVEL,
+    ConfidenceInterval,
+    adjust_p_values_by_holm,
+    paired_difference,
+    t_interval,
+)
 from fedsim.metrics.registry import get_metric_bounds
-from fedsim.service.downsampling import select_point_indices
+from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store
-from fedsim.store.queries import RunMetricKey, Series, finite_or_none, read_series
+from fedsim.store.queries import RunMetricKey, Series, finite_or_none, read_metric_curves
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 AXES: dict[str, tuple[str, ...]] = {
@@ -42,8 +48,8 @@ def build_comparison_data(
     excluded from the bands and the table, and are counted in `not_counted`.
     """
     names = [metric, *AXES[axis]]
-    series = read_series(store, {(description.run, name): -1 for description in runs for name in names})
-    grouped = group_by_scenario(runs)
+    series = read_metric_curves(store, {(description.run, name): -1 for description in runs for name in names})
+    grouped = group_runs_by_scenario(runs)
     curves = [
         _build_run_metric_curve(description, group, series, metric, axis, points)
         for group in grouped
@@ -63,27 +69,27 @@ def build_comparison_data(
 
 def _build_run_metric_curve(
     description: RunDescription,
-    group: RunGroup,
+    group: SameScenarioRunGroup,
     series: Mapping[RunMetricKey, Series],
     metric: str,
     axis: Axis,
     points: int,
 ) -> dict[str, Any]:
     rounds, values = series[description.run, metric]
-    indices = select_point_indices(values, points)
+    indices = select_downsampled_indices(values, points)
     x = _compute_x_axis_positions(series, description.run, axis, rounds[indices])
     curve = {"round": rounds[indices].tolist(), "x": to_json_list(x), "y": to_json_list(values[indices])}
     return {"id": description.run, "name": description.name, "seed": description.seed, "group": group.label, **curve}
 
 
 def _build_confidence_band(
-    group: RunGroup, series: Mapping[RunMetricKey, Series], metric: str, axis: Axis, points: int
+    group: SameScenarioRunGroup, series: Mapping[RunMetricKey, Series], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
     runs = [run for run in group.run_id_by_seed.values() if (run, metric) in series]
-    band: ConfidenceBand = compute_band(
+    band: ConfidenceBand = compute_confidence_band(
         [series[run, metric] for run in runs], is_finished=bool(group.successful_run_ids)
     ).clip_to_range(*get_metric_bounds(metric))
-    indices = select_point_indices(band.mean, points)
+    indices = select_downsampled_indices(band.mean, points)
     rounds = band.rounds[indices].astype(np.int64)
     x_by_seed = [
         (series[run, metric][0], _compute_x_axis_positions(series, run, axis, series[run, metric][0])) for run in runs
@@ -106,7 +112,7 @@ def _build_confidence_band(
 def _average_x_axis_over_seeds(
     x_by_seed: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: npt.NDArray[np.int64]
 ) -> Vector:
-    all_rounds, x = align_series(x_by_seed)
+    all_rounds, x = align_curves_by_round(x_by_seed)
     at = x[:, np.searchsorted(all_rounds, rounds)]
     is_finite = np.isfinite(at)
     mean: Vector = np.where(is_finite, at, 0.0).sum(axis=0) / np.maximum(is_finite.sum(axis=0), 1)
@@ -125,7 +131,7 @@ def _compute_x_axis_positions(
     measurements = [series[run, name] for name in AXES[axis] if (run, name) in series]
     if not measurements:
         return np.full(len(rounds), np.nan)
-    all_rounds, values = align_series(
+    all_rounds, values = align_curves_by_round(
         measurements if axis == "virtual" else [(at, np.nancumsum(spent)) for at, spent in measurements]
     )
     # Prepend 0 for the rounds before the first measurement.
@@ -135,7 +141,7 @@ def _compute_x_axis_positions(
 
 
 def _build_comparison_table(
-    grouped: Sequence[RunGroup], series: Mapping[RunMetricKey, Series], metric: str
+    grouped: Sequence[SameScenarioRunGroup], series: Mapping[RunMetricKey, Series], metric: str
 ) -> list[dict[str, Any]]:
     """Return the comparison table, with one row for each group of runs that differ only in their seed.
 
@@ -153,7 +159,7 @@ def _build_comparison_table(
     for values in final_values[1:]:
         seeds = sorted(values.keys() & final_values[0].keys())
         differences.append(paired_difference([values[s] for s in seeds], [final_values[0][s] for s in seeds]))
-    adjusted = adjust_by_holm([difference.p_value for difference in differences])
+    adjusted = adjust_p_values_by_holm([difference.p_value for difference in differences])
     rows: list[dict[str, Any]] = []
     for index, (group, values) in enumerate(zip(grouped, final_values, strict=True)):
         row: dict[str, Any] = {
@@ -166,7 +172,7 @@ def _build_comparison_table(
                 **_serialize_confidence_interval(difference),
                 "p_value": finite_or_none(difference.p_value),
                 "p_holm": finite_or_none(adjusted[index - 1]),
-                "verdict": difference.significant_side,
+                "verdict": difference.significant_direction,
             }
         rows.append(row)
     return rows

@@ -23,7 +23,7 @@ from fedsim.metrics.events import Event
 from fedsim.store import schema
 from fedsim.store.engines import create_store_engine
 from fedsim.store.event_writer import write_events
-from fedsim.store.ownership import claim_runs
+from fedsim.store.ownership import record_run_ownership
 
 LOCK_TIMEOUT_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""
@@ -93,7 +93,7 @@ class Store:
                 )
         try:
             if self._create:
-                with self.writing() as connection:
+                with self.write_transaction() as connection:
                     schema.create_or_check_tables(connection)
             else:
                 self._check_tables()
@@ -121,9 +121,9 @@ class Store:
         `sender` identifies who sent the events to `fedsim serve` (a hash of their token). None means a local
         process, which may write any run. Raises RunOwnershipError if a run belongs to another sender.
         """
-        with self.writing() as connection:
+        with self.write_transaction() as connection:
             if sender is not None:
-                claim_runs(connection, {event.run for event in events}, sender)
+                record_run_ownership(connection, {event.run for event in events}, sender)
             write_events(connection, events)
 
     def runs(self, among: Sequence[str] | None = None) -> list[RunRow]:
@@ -145,7 +145,7 @@ class Store:
         ]
 
     @contextmanager
-    def reading(self) -> Iterator[Connection]:
+    def read_connection(self) -> Iterator[Connection]:
         """Yield a connection for read queries on the results database. Writes through it are not committed."""
         with self._engine.connect() as connection:
             yield connection
@@ -202,7 +202,7 @@ class Store:
         ]
 
     @contextmanager
-    def writing(self) -> Iterator[Connection]:
+    def write_transaction(self) -> Iterator[Connection]:
         """Yield a connection for writing to the results database in one transaction.
 
         With SQLite, the transaction holds the write lock from its start.

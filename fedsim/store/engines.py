@@ -14,7 +14,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.address import get_sqlite_file
-from fedsim.system.filesystems import find_mount, has_shared_locks
+from fedsim.system.filesystems import find_mount, supports_cross_machine_locks
 
 log = logging.getLogger(__name__)
 
@@ -57,9 +57,13 @@ def _read_requested_journal_mode() -> JournalMode | None:
 def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     file = Path(str(url.database))
     folder = Path(os.path.realpath(file)).parent
-    mount, lockable = find_mount(folder), has_shared_locks(folder)
+    mount, lockable = find_mount(folder), supports_cross_machine_locks(folder)
     # WAL keeps its index in shared memory, so all of its users must be on one machine.
-    mode = (_read_requested_journal_mode() or ("delete" if mount.is_network else None)) if lockable else "delete"
+    mode = (
+        (_read_requested_journal_mode() or ("delete" if mount.is_network_filesystem else None))
+        if lockable
+        else "delete"
+    )
     read_only_folder = not writes and not os.access(folder, os.W_OK)
 
     parameters = {}
@@ -69,7 +73,7 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
             parameters = {"immutable": "1"}
     elif not lockable:
         parameters = {"vfs": "unix-dotfile"}  # SQLite locks by creating the folder FILE.lock
-        if mount.is_network and mount.type != "lustre":
+        if mount.is_network_filesystem and mount.type != "lustre":
             _warn_about_missing_file_locks(file, mount.type)
     if parameters:
         url = url.set(database=f"file:{quote(str(file))}").update_query_dict({**parameters, "uri": "true"})

@@ -26,7 +26,7 @@ def hash_token(token: str | None) -> str:
     return ANONYMOUS_SENDER if token is None else sha256(token.encode("utf-8", "surrogatepass")).hexdigest()[:16]
 
 
-def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> None:
+def record_run_ownership(connection: Connection, wanted: Collection[str], sender: str) -> None:
     """Record which access token owns each new run, inside the caller's transaction.
 
     `sender` is the token's hash, and `wanted` holds the ids of the runs that it wants to write. Raises

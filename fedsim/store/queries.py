@@ -35,7 +35,7 @@ def list_runs(store: Store, which: RunFilter, limit: int, offset: int) -> tuple[
     matches = find_runs(store, which)
     page = matches[offset : offset + limit]
     query = select(*LIST_COLUMNS, *TIME_COLUMNS, RUNS.summary).where(RUNS.run.in_([match.run for match in page]))
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         rows = {row.run: _build_run_list_entry(row) for row in connection.execute(query)}
     shown = [{**rows[match.run], "group": match.group, "tags": match.tags} for match in page if match.run in rows]
     return shown, len(matches)
@@ -58,7 +58,7 @@ def _replace_non_finite_timestamps(row: Mapping[str, Any]) -> dict[str, Any]:
 
 def read_run_details(store: Store, run: str) -> dict[str, Any] | None:
     """Return a run's settings, status and summary from the database, or None if the run does not exist."""
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
     if row is None:
         return None
@@ -69,18 +69,18 @@ def read_run_details(store: Store, run: str) -> dict[str, Any] | None:
 
 def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
     """Return a run's status, last round and time of last update. This is cheap enough for polling."""
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         row = connection.execute(select(RUNS.status, RUNS.round, RUNS.updated).where(RUNS.run == run)).one_or_none()
     return None if row is None else (row[0], row[1], row[2])
 
 
-def read_change_fingerprint(store: Store) -> tuple[int, float, int]:
+def read_run_list_fingerprint(store: Store) -> tuple[int, float, int]:
     """Return a few numbers that change whenever any run in the database starts, completes a round or ends.
 
     The dashboard's server polls them to find out when the list of runs needs a refresh.
     """
     query = select(func.count(), func.coalesce(func.max(RUNS.updated), 0.0), func.coalesce(func.sum(RUNS.round), 0))
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         count, updated, rounds = connection.execute(query.select_from(schema.runs)).one()
     return int(count), float(updated), int(rounds)
 
@@ -93,7 +93,7 @@ def list_metric_names(store: Store, run: str) -> list[str]:
         select(func.min(METRICS.metric)).where(METRICS.run == run, METRICS.metric > hops.c.metric).scalar_subquery()
     )
     hops = hops.union_all(select(following).where(hops.c.metric.is_not(None)))
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         return list(connection.execute(select(hops.c.metric).where(hops.c.metric.is_not(None))).scalars())
 
 
@@ -105,7 +105,9 @@ _SERIES = (
 )
 
 
-def read_series(store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10**9) -> dict[RunMetricKey, Series]:
+def read_metric_curves(
+    store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10**9
+) -> dict[RunMetricKey, Series]:
     """Read metric curves from the database, and return {(run, metric): (rounds, values)}.
 
     `wanted` maps each (run, metric) pair to a round number, and only later rounds are returned. Each curve has at most
@@ -114,7 +116,7 @@ def read_series(store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10
     Rows come directly from the database cursor, because creating Row objects would take longer than the query.
     """
     series = {}
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         for (run, metric), since in wanted.items():
             parameters = {"of": run, "name": metric, "since": since, "most": most}
             rows = connection.execute(_SERIES, parameters).cursor.fetchall()
@@ -124,9 +126,9 @@ def read_series(store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10
     return series
 
 
-def read_rounds(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
+def read_round_metrics(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
     """Return the metrics of up to `limit` rounds of a run after round `since`, as one dict per round."""
-    series = read_series(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
+    series = read_metric_curves(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
     by_round: dict[int, dict[str, Any]] = {}
     for (_, metric), (rounds, values) in series.items():
         for round, value in zip(rounds.tolist(), values.tolist(), strict=True):
@@ -134,12 +136,12 @@ def read_rounds(store: Store, run: str, since: int, limit: int) -> list[dict[str
     return [by_round[round] for round in sorted(by_round)[:limit]]
 
 
-def read_latest_values(store: Store, pairs: Iterable[RunMetricKey]) -> dict[RunMetricKey, float]:
+def read_latest_metric_values(store: Store, pairs: Iterable[RunMetricKey]) -> dict[RunMetricKey, float]:
     """Return the most recent value of each (run id, metric name) pair. Pairs without values are omitted."""
     query = select(METRICS.value).where(METRICS.run == bindparam("of"), METRICS.metric == bindparam("name"))
     query = query.order_by(METRICS.round.desc()).limit(1)
     latest = {}
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         for run, metric in pairs:
             row = connection.execute(query, {"of": run, "name": metric}).one_or_none()
             if row is not None:
@@ -147,21 +149,21 @@ def read_latest_values(store: Store, pairs: Iterable[RunMetricKey]) -> dict[RunM
     return latest
 
 
-def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
+def read_metric_means_over_rounds(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
     """Return the mean of each given metric over a run's rounds. Round 1 is left out, because it includes warm-up."""
     query = select(METRICS.metric, func.avg(METRICS.value)).where(METRICS.run == run, METRICS.metric.in_(metrics))
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         rows = connection.execute(query.where(METRICS.round > 1).group_by(METRICS.metric)).all()
     return {metric: float(value) for metric, value in rows if value is not None}
 
 
-def find_main_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
+def choose_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
     """Return the metric that the dashboard's list of runs shows for each run: accuracy, or else another main metric."""
     run_ids, names = list(runs), ("personal_accuracy_mean", *MAIN_METRICS)
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
     ]
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         rows = connection.execute(select(RUNS.run, *has_metric).where(RUNS.run.in_(run_ids))).all()
     main_metrics = {row[0]: next((name for name, has in zip(names, row[1:], strict=True) if has), None) for row in rows}
     return {run: name for run, name in main_metrics.items() if name is not None}
@@ -182,7 +184,7 @@ def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dic
         value = select(METRICS.value).where(at).order_by(METRICS.round.desc()).limit(1).scalar_subquery()
         query = select(RUNS.run, value).select_from(schema.runs.join(place, true()))
         query = query.where(RUNS.run.in_([run for run, name in chosen.items() if name == metric]))
-        with store.reading() as connection:
+        with store.read_connection() as connection:
             for run, number in connection.execute(query.order_by(RUNS.run, place.c.place)):
                 curves[run].append(finite_or_none(number))
     return curves

@@ -64,7 +64,7 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     exact = [RUNS[name] == value for name in ("strategy", "status", "seed") if (value := getattr(which, name))]
     query = select(RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.status, RUNS.folder)
     query = query.where(and_(true(), *exact)).order_by(RUNS.started.desc(), RUNS.run)
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
     tags, home, words = read_tags(store), _find_store_folder(store), (which.text or "").casefold().split()

@@ -15,7 +15,7 @@ from fedsim.metrics.address import get_sqlite_file, hide_password, parse_store_a
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SpoolingSink
-from fedsim.metrics.sinks.tracking import check_before_training
+from fedsim.metrics.sinks.tracking import check_tracker_before_training
 from fedsim.metrics.spool import Spool
 from fedsim.store.database import Store
 from fedsim.store.engines import check_database_setup
@@ -35,7 +35,7 @@ class DatabaseSink(SpoolingSink):
 
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
         url = parse_store_address(address)
-        check_before_training(lambda: check_database_setup(url), Path(spool).parent)
+        check_tracker_before_training(lambda: check_database_setup(url), Path(spool).parent)
         super().__init__(spool, hide_password(url))
         self._name = f"the store {hide_password(url)}"
         self._shared = _get_shared_connection(url, busy_s)
@@ -137,7 +137,7 @@ class SpoolOnlySink(Sink):
         self._spool.close()
 
 
-def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
+def write_spool_file_to_database(spool: str | Path, store: Store | str | Path) -> int:
     """Write a file of undelivered events (a spool) to a database, remove the file, and return the number of events.
 
     Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
@@ -147,19 +147,19 @@ def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
         return 0
     opened = store if isinstance(store, Store) else Store(store)
     try:
-        return buffered.deliver(opened.write)
+        return buffered.deliver_buffered_events(opened.write)
     finally:
         buffered.close()
         if opened is not store:
             opened.close()
 
 
-def deliver_spool_to_its_store(spool: str | Path) -> None:
+def write_spool_file_to_its_database(spool: str | Path) -> None:
     """Write a file of undelivered events to the SQLite database named in its header. On any error, keep the file."""
     try:
         url = parse_store_address(Spool(spool).read_target_address())
         if get_sqlite_file(url) is not None:
-            deliver_spool(spool, str(get_sqlite_file(url)))
+            write_spool_file_to_database(spool, str(get_sqlite_file(url)))
     except Exception as error:  # for example, a running process has the spool open
         log.debug("%s: %s", spool, error)
 

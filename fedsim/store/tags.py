@@ -32,14 +32,14 @@ def add_tag(store: Store, runs: Iterable[str], tag: str, note: str | None = None
     `note` is a free-text comment on the tag. If it is None, an existing comment is kept.
     """
     rows = [{"run": run, "tag": check_tag(tag), "note": sanitize_text(note or ""), "time": time.time()} for run in runs]
-    with store.writing() as connection:
+    with store.write_transaction() as connection:
         connection.execute(build_upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
 
 
 def remove_tag(store: Store, runs: Collection[str], tag: str) -> int:
     """Remove a tag from runs and return how many runs had it."""
     tags = schema.tags.c
-    with store.writing() as connection:
+    with store.write_transaction() as connection:
         return connection.execute(delete(schema.tags).where(tags.run.in_(runs), tags.tag == tag)).rowcount
 
 
@@ -50,7 +50,7 @@ def read_tags(store: Store) -> dict[str, dict[str, str]]:
     """
     tags_by_run: dict[str, dict[str, str]] = {}
     table = schema.tags
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         if connection.dialect.has_table(connection, table.name):
             for row in connection.execute(select(table).order_by(table.c.time, table.c.tag)).mappings():
                 tags_by_run.setdefault(row["run"], {})[row["tag"]] = row["note"]
@@ -59,6 +59,6 @@ def read_tags(store: Store) -> dict[str, dict[str, str]]:
 
 def delete_run_rows(store: Store, runs: Collection[str]) -> None:
     """Delete the given runs from the database with their metrics, notices and tags, in one transaction."""
-    with store.writing() as connection:
+    with store.write_transaction() as connection:
         for table in (schema.metrics, schema.blobs, schema.notices, schema.senders, schema.tags, schema.runs):
             connection.execute(delete(table).where(table.c.run.in_(runs)))

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.phase.cells import PhaseAxis
+from fedsim.analysis.phase.cells import PhaseDiagramAxis
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
 from fedsim.scenario.messages import did_you_mean, format_value
@@ -27,10 +27,10 @@ MAX_VALUES = 100
 EXAMPLE_AXIS = "participation.probabilities.mean=0.05..0.9"
 
 
-def parse_grid(text: str) -> tuple[int, int]:
+def parse_grid_size(text: str) -> tuple[int, int]:
     """Parse the `--grid` option of `fedsim phase`: the number of values to take from the x range and the y range.
 
-    >>> parse_grid("8x6")
+    >>> parse_grid_size("8x6")
     (8, 6)
     """
     parts = text.lower().split("x")
@@ -42,12 +42,12 @@ def parse_grid(text: str) -> tuple[int, int]:
     return columns, rows
 
 
-def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
+def parse_phase_diagram_axis(option: str, text: str, count: int) -> PhaseDiagramAxis:
     """Parse `--x` or `--y`: a list KEY=a,b,c, or a range KEY=a..b with an optional `:log` or `:linear`.
 
-    >>> parse_axis("--x", "data.partition.alpha=0.1..10", 3)
+    >>> parse_phase_diagram_axis("--x", "data.partition.alpha=0.1..10", 3)
     PhaseAxis(key='data.partition.alpha', values=(0.1, 1.0, 10.0), is_logarithmic=True)
-    >>> parse_axis("--x", "client.local_steps=1..9", 3).values, parse_axis("--y", "client.lr=0.1,0.05", 8).values
+    >>> parse_phase_diagram_axis("--x", "client.local_steps=1..9", 3).values, parse_phase_diagram_axis("--y", "client.lr=0.1,0.05", 8).values
     ((1, 5, 9), (0.1, 0.05))
     """
     key, equals, values_text = (part.strip() for part in text.partition("="))
@@ -63,21 +63,21 @@ def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
     return _build_axis_from_values(option, key, values)
 
 
-def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> PhaseAxis:
+def build_phase_diagram_axis(option: str, given: str | Mapping[str, Any], count: int) -> PhaseDiagramAxis:
     """Build one axis of a 2-D grid of settings from text such as `client.lr=0.01..1`, or from {key: values}."""
     if isinstance(given, str):
-        return parse_axis(option, given, count)
+        return parse_phase_diagram_axis(option, given, count)
     if len(given) != 1:
         raise ScenarioError(f"{option}: give exactly one scenario key with its values, got {len(given)} keys")
     ((key, values),) = given.items()
     if isinstance(values, str):
-        return parse_axis(option, f"{key}={values}", count)
+        return parse_phase_diagram_axis(option, f"{key}={values}", count)
     if not isinstance(values, Iterable):
         raise ScenarioError(f"{option} {key}: give a list or a range of values, got {format_value(values)}")
     return _build_axis_from_values(option, key, [convert_to_yaml_value(value, key) for value in values])
 
 
-def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
+def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseDiagramAxis:
     """Return a grid axis with `count` values of a setting, taken from a range such as `0.1..10`.
 
     The values are rounded to three significant digits.
@@ -110,18 +110,18 @@ def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseAxis
     return _build_axis_from_values(option, key, fractional, is_logarithmic)
 
 
-def allow_fractional_values(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
+def undo_integer_rounding_of_axis(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
     """Undo the rounding of a range of hyperparameter values to integers, if that hyperparameter accepts fractions.
 
     A range with integer ends, such as `0..1`, is first parsed as a range of integers.
     """
     between = next((value for value in axis.unrounded_values if not value.is_integer()), None)
-    if between is None or not accepts_value(scenario, axis.key, between):
+    if between is None or not is_scenario_valid_with_value(scenario, axis.key, between):
         return axis
-    return PhaseAxis(axis.key, axis.unrounded_values, axis.is_logarithmic)
+    return PhaseDiagramAxis(axis.key, axis.unrounded_values, axis.is_logarithmic)
 
 
-def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
+def is_scenario_valid_with_value(scenario: Scenario, key: str, value: float) -> bool:
     """Return whether the scenario is valid with `key` set to `value`."""
     try:
         override(scenario, [(key, value)])
@@ -130,7 +130,7 @@ def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
     return True
 
 
-def _build_axis_from_values(option: str, key: str, values: list[Any], is_logarithmic: bool = False) -> PhaseAxis:
+def _build_axis_from_values(option: str, key: str, values: list[Any], is_logarithmic: bool = False) -> PhaseDiagramAxis:
     section = key.partition(".")[0]
     if section not in AXIS_SECTIONS:
         raise ScenarioError(
@@ -142,4 +142,4 @@ def _build_axis_from_values(option: str, key: str, values: list[Any], is_logarit
     duplicate = next((value for index, value in enumerate(values) if value in values[:index]), None)
     if duplicate is not None:
         raise ScenarioError(f"{option} {key}: {format_value(duplicate)} is listed twice; remove the duplicate")
-    return PhaseAxis(key, tuple(values), is_logarithmic)
+    return PhaseDiagramAxis(key, tuple(values), is_logarithmic)

@@ -14,11 +14,16 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.config.inputs import HashedInput, describe_input_changes, require_unchanged, resolve_path
+from fedsim.core.config.inputs import (
+    HashedInputFile,
+    describe_input_changes,
+    require_unchanged_input_files,
+    resolve_path,
+)
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.engine.round.suspension import Suspendable, run_to_end
+from fedsim.engine.round.suspension import Suspendable, drive_run_to_completion
 from fedsim.engine.run.folder import (
     LOCK_FILE,
     METADATA_ERRORS,
@@ -26,7 +31,7 @@ from fedsim.engine.run.folder import (
     FrozenWeightsHash,
     RunFolder,
     RunMetadata,
-    wait_for_writers,
+    wait_for_folder_locks,
 )
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import read_summary
@@ -39,13 +44,23 @@ from fedsim.scenario import (
     replace_paths_with_hashes,
     slugify,
 )
-from fedsim.scenario.hashing import list_compatible_hashes
-from fedsim.scenario.loading import providing_objects
+from fedsim.scenario.hashing import list_current_and_legacy_hashes
+from fedsim.scenario.loading import use_python_objects_as_plugins
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
-from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, used_same_objects
+from fedsim.scenario.plugins import (
+    list_plugins_without_source_file,
+    list_python_objects,
+    record_in_memory_plugins,
+    run_used_same_plugin_objects,
+)
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
-from fedsim.study.cluster.connection import keeping_session_open
-from fedsim.study.stored_runs import UNHASHED_SECTIONS, find_earlier_study, list_stored_runs, sort_by_matching_label
+from fedsim.study.cluster.connection import keep_ray_session_open
+from fedsim.study.stored_runs import (
+    UNHASHED_SECTIONS,
+    find_study_from_older_release,
+    list_stored_runs,
+    sort_runs_with_same_label_first,
+)
 from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
 
 if TYPE_CHECKING:
@@ -82,7 +97,7 @@ class PlannedRun:
 
     label: str
     scenario: Scenario
-    inputs: tuple[HashedInput, ...]
+    inputs: tuple[HashedInputFile, ...]
     cluster_address: str | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
@@ -91,7 +106,7 @@ class PlannedRun:
             engine = engine.equivalent_ray_engine or to_serial_engine(engine)
         if isinstance(engine, MultiprocessEngine | RayEngine) and _can_use_any_local_gpu(engine):
             engine = to_serial_engine(engine)
-        if isinstance(engine, RayEngine) and engine.address != "local" and not engine.needs_specific_resources:
+        if isinstance(engine, RayEngine) and engine.address != "local" and not engine.requests_hosts_gpus_or_resources:
             object.__setattr__(self, "cluster_address", engine.address)
             engine = to_serial_engine(engine)
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
@@ -139,7 +154,7 @@ class RunJob:
 
     scenario: Scenario
     folder: Path
-    inputs: tuple[HashedInput, ...] = ()
+    inputs: tuple[HashedInputFile, ...] = ()
     overwrite: bool = False
     cluster_address: str | None = None
     final_folder: Path | None = None
@@ -163,7 +178,7 @@ def read_summary_or_empty(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
+def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] = ()) -> str:
     """Return a short hash of a run's settings, which is used as the suffix of the run folder's name.
 
     Keys that newer releases added are hashed only if they are set, so that existing folder names stay valid.
@@ -172,7 +187,7 @@ def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> 
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
 
-def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) -> str:
+def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedInputFile] = ()) -> str:
     """Return a short hash of a scenario's settings, ignoring its name and where its metrics are logged.
 
     >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
@@ -196,7 +211,7 @@ def lock_study_folder(
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
     if out is None and not Path("runs", name).exists():
         candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
-        out = find_earlier_study(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
+        out = find_study_from_older_release(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
     return open_study_folder(out, name)
 
 
@@ -215,10 +230,14 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
         folders.append(path)
     missing = [index for index, path in enumerate(folders) if not path.exists()]
     unclaimed = (
-        [run for run in list_stored_runs(parent) if run.has_old_format and run.folder not in folders] if missing else []
+        [run for run in list_stored_runs(parent) if run.has_old_folder_format and run.folder not in folders]
+        if missing
+        else []
     )
     for index in missing:
-        same = (run for run in sort_by_matching_label(unclaimed, plan[index]) if run.can_be_reused(plan[index]))
+        same = (
+            run for run in sort_runs_with_same_label_first(unclaimed, plan[index]) if run.can_be_reused(plan[index])
+        )
         if (stored := next(same, None)) is not None:
             folders[index] = stored.folder
             unclaimed.remove(stored)
@@ -245,19 +264,19 @@ def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     status = summary.get("status")
     # A run that met its stopping condition is complete, even with fewer rounds.
     is_complete = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
-    current, *by_name = list_compatible_hashes(planned.scenario, planned.inputs)
+    current, *by_name = list_current_and_legacy_hashes(planned.scenario, planned.inputs)
     has_same_hash = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
     if (
         status in SUCCESS_STATUSES
         and is_complete
         and has_same_hash
-        and used_same_objects(summary.get("run"), planned.scenario)
+        and run_used_same_plugin_objects(summary.get("run"), planned.scenario)
     ):
         return RunResult(folder, str(status), summary, was_reused=True)
     return None
 
 
-def split_finished_runs(
+def split_finished_and_pending_runs(
     parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
@@ -281,7 +300,7 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
     from fedsim.engine.run.frozen_weights import check_frozen_weights
 
     try:
-        with accepting_stored_input():
+        with loading_saved_scenario():
             experiment = build_experiment(planned.scenario, None, planned.inputs)
     except FedsimError as error:  # The files may exist only on the cluster.
         log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
@@ -290,18 +309,21 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
         log.warning("%s: %s", folder, line)
 
 
-def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
+def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
     """Return, for each planned run, why an earlier run with the same settings cannot be reused, or an empty string."""
     if not any(
-        run.inputs or list_unhashable_objects(run.scenario) or describe_numerical_fixes(run.scenario, 1) for run in plan
+        run.inputs or list_plugins_without_source_file(run.scenario) or describe_numerical_fixes(run.scenario, 1)
+        for run in plan
     ):
         return [""] * len(plan)
     stored = list_stored_runs(parent)[::-1]
 
     def previous(planned: PlannedRun) -> RunMetadata | None:
         # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
-        same = (run for run in stored if run.has_label(planned))
-        return next((run.metadata for run in same if run.metadata.inputs is None or run.has_settings(planned)), None)
+        same = (run for run in stored if run.folder_name_starts_with_label(planned))
+        return next(
+            (run.metadata for run in same if run.metadata.inputs is None or run.has_same_settings_as(planned)), None
+        )
 
     return [_explain_why_run_is_repeated(previous(run), run) for run in plan]
 
@@ -309,12 +331,15 @@ def explain_reruns(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
 def _explain_why_run_is_repeated(note: RunMetadata | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
-    if not used_same_objects(note.run, planned.scenario):
-        return f"{', '.join(list_unhashable_objects(planned.scenario))}: has no source file, so it may have changed"
+    if not run_used_same_plugin_objects(note.run, planned.scenario):
+        return f"{', '.join(list_plugins_without_source_file(planned.scenario))}: has no source file, so it may have changed"
     if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
     return "; ".join(
-        [*describe_input_changes(note.inputs or (), planned.inputs), *note.describe_later_bug_fixes(planned.scenario)]
+        [
+            *describe_input_changes(note.inputs or (), planned.inputs),
+            *note.describe_bug_fixes_since_run(planned.scenario),
+        ]
     )
 
 
@@ -347,12 +372,12 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         path.mkdir(parents=True, exist_ok=True)
     lock = RunFolder(path)
     try:
-        wait_for_writers(
+        wait_for_folder_locks(
             path.glob(f"*/{LOCK_FILE}"), SHUTDOWN_TIMEOUT_S
         )  # Workers of a killed study may still be saving.
         clean_up_study(path)
         atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
-        with keeping_session_open():
+        with keep_ray_session_open():
             yield path
     finally:
         lock.release()
@@ -363,9 +388,9 @@ def clean_up_study(path: Path) -> None:
     remove_temporary_files(path)
     for spool in path.glob(f"*/{SPOOL_FILE}"):
         # Imported here, so that the database libraries load only if there are events to flush.
-        from fedsim.store.sink import deliver_spool_to_its_store
+        from fedsim.store.sink import write_spool_file_to_its_database
 
-        deliver_spool_to_its_store(spool)
+        write_spool_file_to_its_database(spool)
 
 
 class SequentialRunner:
@@ -388,12 +413,12 @@ class SequentialRunner:
     def __exit__(self, *_: object) -> None:
         self._close_ray_session()
 
-    def load_data(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> ClientData:
+    def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
         """Return a scenario's data, reusing the previous run's if it is the same."""
         files = [file for file in inputs if file.key[0] == "data"]
         cache_key = (
             scenario.data,
-            scenario.expected_targets,
+            scenario.loss_target_kind,
             scenario.validation,
             scenario.seed,
             scenario.folder,
@@ -401,21 +426,28 @@ class SequentialRunner:
         )
         if self._data is None or self._data[0] != cache_key:
             self._data = None  # Free the old data first.
-            require_unchanged(files, since="since this run was planned")
+            require_unchanged_input_files(files, since="since this run was planned")
             loaded = scenario.load_data()
-            require_unchanged(files)  # The files may have changed during loading.
+            require_unchanged_input_files(files)  # The files may have changed during loading.
             self._data = (cache_key, loaded)
         return self._data[1]
 
     def run(
-        self, scenario: Scenario, folder: Path, *, overwrite: bool = False, inputs: Sequence[HashedInput] | None = None
+        self,
+        scenario: Scenario,
+        folder: Path,
+        *,
+        overwrite: bool = False,
+        inputs: Sequence[HashedInputFile] | None = None,
     ) -> RunResult:
         """Run a scenario in a folder. An interrupted run there is resumed, unless `overwrite` is set.
 
         A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
         the file hashes from planning time. The run fails if a file has changed since.
         """
-        return run_to_end(self.run_suspendable(scenario, folder, overwrite=overwrite, inputs=inputs))
+        return drive_run_to_completion(
+            self.run_pausing_each_round(scenario, folder, overwrite=overwrite, inputs=inputs)
+        )
 
     def run_job(self, job: RunJob) -> Suspendable[RunResult]:
         """Execute one run of a study, as a generator that pauses before each round so that runs can be batched.
@@ -424,7 +456,7 @@ class SequentialRunner:
         """
         try:
             return (
-                yield from self.run_suspendable(
+                yield from self.run_pausing_each_round(
                     job.scenario, job.folder, overwrite=job.overwrite, inputs=job.inputs, final_folder=job.final_folder
                 )
             )
@@ -433,13 +465,13 @@ class SequentialRunner:
             message = f"{type(error).__name__}: {error}"
             return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, message)
 
-    def run_suspendable(
+    def run_pausing_each_round(
         self,
         scenario: Scenario,
         folder: Path,
         *,
         overwrite: bool = False,
-        inputs: Sequence[HashedInput] | None = None,
+        inputs: Sequence[HashedInputFile] | None = None,
         final_folder: Path | None = None,
     ) -> Suspendable[RunResult]:
         """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
@@ -461,7 +493,7 @@ class SequentialRunner:
         scenario: Scenario,
         folder: Path,
         overwrite: bool,
-        inputs: Sequence[HashedInput],
+        inputs: Sequence[HashedInputFile],
         final_folder: Path | None,
     ) -> Suspendable[Run]:
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
@@ -478,7 +510,7 @@ class SequentialRunner:
             try:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
-                    with providing_objects(list_python_objects(scenario)):
+                    with use_python_objects_as_plugins(list_python_objects(scenario)):
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
@@ -487,11 +519,11 @@ class SequentialRunner:
                 raise
             except (NoCheckpointError, ScenarioError):
                 pass  # There is nothing to resume, so start from round 1.
-        scenario = use_shared_store(scenario, folder)
+        scenario = with_shared_results_database(scenario, folder)
         if folder.is_dir() and not exists and [item.name for item in folder.iterdir()] == [LOCK_FILE]:
             (folder / LOCK_FILE).unlink()  # The run was killed right after it took the lock.
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
-            record_objects(session.run_id, scenario)
+            record_in_memory_plugins(session.run_id, scenario)
             return Run.from_session(session, (yield from session.run_suspendable()))
 
     def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
@@ -514,12 +546,12 @@ class SequentialRunner:
 def _run_used_same_plugin_objects(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
     try:
-        return used_same_objects(RunMetadata.read(folder).run, scenario)
+        return run_used_same_plugin_objects(RunMetadata.read(folder).run, scenario)
     except METADATA_ERRORS:
         return False
 
 
-def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
+def with_shared_results_database(scenario: Scenario, folder: Path) -> Scenario:
     """Return a copy of a study run's scenario that logs to the shared results database, as single runs do.
 
     That database is next to the study's folder. The scenario is returned unchanged if it names a database, or if the
@@ -533,7 +565,7 @@ def use_shared_store(scenario: Scenario, folder: Path) -> Scenario:
     return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / DATABASE_FILE)))
 
 
-def estimate_max_hosts(scenarios: Sequence[Scenario]) -> int:
+def estimate_max_worker_processes(scenarios: Sequence[Scenario]) -> int:
     """Return the largest number of worker processes (hosts) that any of the scenarios needs, without loading data."""
 
     def hosts(scenario: Scenario) -> int:

@@ -13,7 +13,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.backends.grid import CollectedReplies
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher
-from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
+from fedsim.clients.node import PreparedTrainingTask, collect_lanes_of_tasks, finish_training_tasks
 from fedsim.engine.round.suspension import PendingRound, Suspendable
 from fedsim.system.signals import Stopped
 
@@ -62,28 +62,32 @@ class BatchedRuns:
 
         Each run has paused before its local training, and continues with the results.
         """
-        tasks: dict[int, list[StartedTask]] = {}
+        tasks: dict[int, list[PreparedTrainingTask]] = {}
         lanes: list[Lane] = []
         first_lane: dict[int, int] = {}
         for number, pending in list(self._waiting.items()):  # A copy, because a failed run is removed.
             try:
                 # Runs with their own hosts are collected below.
-                tasks[number] = pending.grid.begin_tasks(pending.sent) if isinstance(pending.grid, SerialGrid) else []
+                tasks[number] = (
+                    pending.grid.prepare_tasks_for_batching(pending.sent)
+                    if isinstance(pending.grid, SerialGrid)
+                    else []
+                )
             except Exception as error:
                 self._record_run_failure(number, error)
                 continue
             first_lane[number] = len(lanes)
-            lanes += collect_lanes(tasks[number])
+            lanes += collect_lanes_of_tasks(tasks[number])
         results, collected = self._batcher.train(lanes), dict[int, CollectedReplies]()
         for number, offset in first_lane.items():
             pending, began, waited = self._waiting[number], perf_counter(), results.seconds
             try:
-                replies = list(finish_tasks(tasks[number], results, offset))
+                replies = list(finish_training_tasks(tasks[number], results, offset))
                 if replies:
-                    # Training happens lazily in `finish_tasks`. That time is shared, so it is split among the runs.
+                    # Training happens lazily in `finish_training_tasks`. That time is shared, so it is split among the runs.
                     own_seconds = perf_counter() - began - (results.seconds - waited)
                     seconds = own_seconds + results.get_training_seconds(
-                        range(offset, offset + len(collect_lanes(tasks[number])))
+                        range(offset, offset + len(collect_lanes_of_tasks(tasks[number])))
                     )
                     collected[number] = CollectedReplies(replies, {"serial": seconds}, seconds)
                 else:

@@ -8,31 +8,36 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
-from fedsim.analysis.comparison import ComparedRun, Comparison, Target
+from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.participation import participants_differ
+from fedsim.analysis.participation import do_runs_differ_in_participants
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import HashedInput
+from fedsim.core.config.inputs import HashedInputFile
 from fedsim.core.config.spelling import replace_key_aliases
-from fedsim.metrics.registry import check_target_range, find_ranking_problem
+from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.study.batch import (
     PlannedRun,
     SequentialRunner,
-    estimate_max_hosts,
-    explain_reruns,
+    estimate_max_worker_processes,
+    explain_why_runs_are_repeated,
     hash_scenario_sections,
     lock_study_folder,
-    split_finished_runs,
+    split_finished_and_pending_runs,
 )
 from fedsim.study.search.objective import check_metric_is_reported
-from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid
+from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid_search
 from fedsim.study.seeds import resolve_seeds
-from fedsim.study.strategies import find_explicit_keys, get_compared_entries, merge_errors, replace_strategy
+from fedsim.study.strategies import (
+    find_explicitly_set_keys,
+    get_compared_methods_by_label,
+    merge_scenario_errors,
+    replace_strategy,
+)
 from fedsim.study.workers import run_study_jobs, validate_runs_in_worker
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -45,7 +50,7 @@ def compare(
     seeds: SupportsIndex | Iterable[SupportsIndex] = 5,
     out: str | Path | None = None,
     baseline: str | None = None,
-    target: Target | None = None,
+    target: TargetMetricValue | None = None,
     last: int = 1,
     extra_metrics: Sequence[str] = (),
     tune: TuningRequest | None = None,
@@ -87,7 +92,7 @@ def compare(
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     tuned_keys = [] if tune is None else [*tune.axes, *map(replace_key_aliases, tune.axes)]
-    compared = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
+    compared = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = _build_compared_scenarios(scenario, compared)
     rules = {label: run.strategy for label, run in scenarios.items()}
     baseline_label = _find_baseline_strategy(baseline, rules)
@@ -95,12 +100,14 @@ def compare(
     target_problem = (
         None
         if target is None
-        else find_ranking_problem(target.metric) or check_target_range(target.metric, target.value)
+        else explain_unrankable_metric(target.metric) or check_target_in_metric_range(target.metric, target.value)
     )
     if target_problem is not None:
         raise ScenarioError(f"--target: {target_problem}")
     grid = (
-        None if tune is None else build_tuning_grid(tune, scenarios, find_explicit_keys(scenario, compared), seed_list)
+        None
+        if tune is None
+        else build_tuning_grid(tune, scenarios, find_explicitly_set_keys(scenario, compared), seed_list)
     )
     if grid is not None:  # The validation split is only for tuning. The compared runs train on all data.
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
@@ -114,21 +121,24 @@ def compare(
     all_runs = [*(run for _, run in plan), *(grid_runs or ())]
     folder_lock = lock_study_folder(out, f"compare-{slugify(scenario.name)}", all_runs, initial_runs=grid_runs)
     signals = signals or get_stop_signals()
-    with folder_lock as folder, SequentialRunner(signals, estimate_max_hosts(list(scenarios.values()))) as runner:
+    with (
+        folder_lock as folder,
+        SequentialRunner(signals, estimate_max_worker_processes(list(scenarios.values()))) as runner,
+    ):
         tuning = None
         if grid is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
-            tuning, best = run_grid(
+            tuning, best = run_grid_search(
                 grid, folder, **options, signals=signals, on_result=on_result, on_progress=on_progress
             )
             scenarios |= best
             rules = {label: run.strategy for label, run in scenarios.items()}
             plan = _plan_runs(scenarios, input_hashes, seed_list)
         runs = [run for _, run in plan]
-        finished, jobs = split_finished_runs(folder, runs, overwrite=overwrite)
+        finished, jobs = split_finished_and_pending_runs(folder, runs, overwrite=overwrite)
         if jobs and not validate_runs_in_worker(runs[: len(scenarios)], jobs, parallel, signals, REPORT_LIBRARIES):
             _validate_scenarios_with_data(runner, seed_list[0], scenarios, input_hashes)
-        rerun_reasons = explain_reruns(folder, runs)
+        rerun_reasons = explain_why_runs_are_repeated(folder, runs)
         results: dict[int, ComparedRun] = {}
         next_to_report = 0
 
@@ -187,7 +197,7 @@ def compare(
 
 
 def _plan_runs(
-    scenarios: Mapping[str, Scenario], input_hashes: Mapping[str, tuple[HashedInput, ...]], seeds: Sequence[int]
+    scenarios: Mapping[str, Scenario], input_hashes: Mapping[str, tuple[HashedInputFile, ...]], seeds: Sequence[int]
 ) -> list[tuple[str, PlannedRun]]:
     """Return a (label, planned run) pair for each strategy and seed of a comparison, ordered by seed."""
     return [
@@ -197,7 +207,7 @@ def _plan_runs(
     ]
 
 
-def parse_target(text: str) -> Target:
+def parse_target(text: str) -> TargetMetricValue:
     """Parse the option `--target METRIC=VALUE`, which sets a metric value that the compared runs should reach.
 
     >>> parse_target("test_accuracy=0.9").value
@@ -210,7 +220,7 @@ def parse_target(text: str) -> Target:
         number = float("nan")
     if not equals or not isfinite(number):
         raise ScenarioError(f"--target: write it as METRIC=VALUE, for instance test_accuracy=0.9; got {text!r}")
-    return Target(metric.strip(), number)
+    return TargetMetricValue(metric.strip(), number)
 
 
 def _find_baseline_strategy(requested: str | None, rules: Mapping[str, Any]) -> str:
@@ -243,7 +253,7 @@ DIFFERENCE_NOTES = {
 
 def _describe_setting_differences(
     scenarios: Mapping[str, Scenario],
-    input_hashes: Mapping[str, Sequence[HashedInput]],
+    input_hashes: Mapping[str, Sequence[HashedInputFile]],
     entries: Sequence[ComparedRun],
     reference: str,
 ) -> dict[str, str]:
@@ -263,7 +273,8 @@ def _describe_setting_differences(
         differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
         if any(
-            participants_differ(runs[label, seed], runs[reference, seed], all_replied=all_replied) for seed in seeds
+            do_runs_differ_in_participants(runs[label, seed], runs[reference, seed], all_replied=all_replied)
+            for seed in seeds
         ):
             differences.append("different participants")
         if differences:
@@ -271,7 +282,7 @@ def _describe_setting_differences(
     return notes
 
 
-def _hash_shared_scenario_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> dict[str, str]:
+def _hash_shared_scenario_sections(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> dict[str, str]:
     """Return a hash of each scenario section that a fair comparison keeps equal, such as the data and the model."""
     settings = to_mapping(scenario)
     settings["task"] = {"loss": (settings.get("task") or {}).get("loss")}  # Extra metrics do not affect training.
@@ -295,7 +306,7 @@ def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> d
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
-        raise merge_errors(errors)
+        raise merge_scenario_errors(errors)
     return scenarios
 
 
@@ -303,7 +314,7 @@ def _validate_scenarios_with_data(
     runner: SequentialRunner,
     seed: int,
     scenarios: Mapping[str, Scenario],
-    input_hashes: Mapping[str, Sequence[HashedInput]],
+    input_hashes: Mapping[str, Sequence[HashedInputFile]],
 ) -> None:
     """Build each strategy's run once, so that errors that depend on the data are found before training."""
     from fedsim.engine.experiment import build_experiment
@@ -317,7 +328,7 @@ def _validate_scenarios_with_data(
         except ScenarioError as error:
             errors.append((label, error))
     if errors:
-        raise merge_errors(errors)
+        raise merge_scenario_errors(errors)
 
 
 def _assert_same_client_availability(entries: Sequence[ComparedRun]) -> None:

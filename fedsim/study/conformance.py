@@ -29,7 +29,7 @@ from fedsim.conformance import (
 )
 from fedsim.conformance.flower import FLOWER_CHECKS, silenced_flower_log
 from fedsim.conformance.local_training import TrainingFixture, TrainingResult
-from fedsim.conformance.simulator import describe_check, named_check, not_applicable
+from fedsim.conformance.simulator import build_not_applicable_verdict, describe_check, set_check_name
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.core.training_method import get_catalog as works
@@ -160,7 +160,7 @@ def _find_component_and_checks(name: str, options: Mapping[str, Any], folder: st
     return (
         "rule",
         rule,
-        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, bind_check(check_resume, scenario)),
+        (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS, bind_scenario_to_check(check_resume, scenario)),
     )
 
 
@@ -255,14 +255,14 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
 
 def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
-    from fedsim.clients.custom.kernel import CustomWorkInputs
+    from fedsim.clients.custom.kernel import CustomTrainingInputs
     from fedsim.clients.custom.states import deserialize_state, serialize_state
     from fedsim.clients.custom.work import UserClassTrainingFactory
     from fedsim.clients.training import Trainer
-    from fedsim.engine.experiment.assembly import convert_data
+    from fedsim.engine.experiment.assembly import convert_data_for_model
 
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
-    work, data = scenario.client, convert_data(scenario, scenario.load_data())
+    work, data = scenario.client, convert_data_for_model(scenario, scenario.load_data())
 
     def trainer() -> Trainer:
         return Trainer(
@@ -275,7 +275,7 @@ def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
 
         def train(clients: Sequence[int], round: int, states: Mapping[int, bytes]) -> dict[int, TrainingResult]:
             ids, results = np.array(clients, np.int64), {}
-            for lane in local_trainer.train_lanes(start, ids, round, custom_inputs=CustomWorkInputs(states)):
+            for lane in local_trainer.train_lanes(start, ids, round, custom_inputs=CustomTrainingInputs(states)):
                 for index, client in enumerate(lane.clients.tolist()):
                     state = None if lane.states is None else lane.states[index]
                     results[client] = TrainingResult(lane.deltas[index].copy(), state)
@@ -291,7 +291,7 @@ def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
     )
 
 
-@named_check("engine")
+@set_check_name("engine")
 def check_resume(scenario: Scenario, _: Rule) -> Verdict:
     """Check that a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
     import tempfile
@@ -307,7 +307,7 @@ def check_resume(scenario: Scenario, _: Rule) -> Verdict:
     return Verdict("engine", not result.differences, " ".join(str(result).split()))
 
 
-def bind_check(run_check: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Check:
+def bind_scenario_to_check(run_check: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Check:
     """Return a conformance check function with its scenario argument filled in, keeping its name and docstring."""
     return update_wrapper(partial(run_check, scenario), run_check)
 
@@ -323,7 +323,9 @@ def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]
         try:
             verdict = run_check(subject)
         except ScenarioError as error:
-            verdict = not_applicable(name, f"the component rejects this check's scenario: {_summarize_error(error)}")
+            verdict = build_not_applicable_verdict(
+                name, f"the component rejects this check's scenario: {_summarize_error(error)}"
+            )
         except FedsimError as error:
             verdict = _build_failed_check_result(name, _summarize_error(error), failures)
         except Exception as error:
@@ -334,7 +336,7 @@ def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]
 
 def _build_failed_check_result(name: str, text: str, failures: set[str]) -> Verdict:
     if text in failures:
-        return not_applicable(name, "the same error as above")
+        return build_not_applicable_verdict(name, "the same error as above")
     failures.add(text)
     return Verdict(name, holds=False, observed=text)
 

@@ -13,14 +13,14 @@ from itertools import pairwise
 from math import ceil
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.clients.kernels.step_settings import StepSettings
+from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
-from fedsim.scenario.sections import is_deterministic
+from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.batch import resolve_local_device
 from fedsim.study.forking import count_worker_processes
-from fedsim.system.garbage_collection import GarbageCounter
+from fedsim.system.garbage_collection import UncollectedBytesCounter
 
 MAX_RUNS_PER_GROUP = 64
 """The maximum number of runs that train together. This many are enough to fill the batches."""
@@ -28,12 +28,12 @@ MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the group wait until these have finished."""
 GROUPS_PER_PROCESS = 3
 """The approximate number of run groups per process. Several groups balance the load, as their durations are unknown."""
-_GARBAGE = GarbageCounter()
+_GARBAGE = UncollectedBytesCounter()
 """Tracks the memory that finished runs in this process may still hold."""
 ResultCallback = Callable[[int, RunResult], None]
 
 
-def compute_batching_key(scenario: Scenario) -> Hashable:
+def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     """Return a key that is equal for runs that can train in one batch, or None if the run cannot be batched.
 
     Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
@@ -50,12 +50,12 @@ def compute_batching_key(scenario: Scenario) -> Hashable:
         work.timeout_s
         or work.lane == 1
         or not work.uses_built_in_training
-        or not StepSettings.from_config(work).is_heavy_ball
+        or not OptimizerStepSettings.from_config(work).is_heavy_ball
     ):
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
-    device, deterministic = resolve_local_device(scenario.engine), is_deterministic(scenario.engine)
+    device, deterministic = resolve_local_device(scenario.engine), requires_deterministic_gpu_kernels(scenario.engine)
     if device == "cuda" and deterministic:
         return None
     settings = to_mapping(scenario)
@@ -65,7 +65,7 @@ def compute_batching_key(scenario: Scenario) -> Hashable:
 
 
 @dataclass(frozen=True)
-class RunGrouping:
+class RunBatchingPlan:
     """How a study's runs are split into groups that train together, and how many processes execute the groups."""
 
     groups: tuple[tuple[int, ...], ...]
@@ -74,7 +74,7 @@ class RunGrouping:
     def __str__(self) -> str:
         """Return a progress message that says how the runs are batched and how many processes execute them.
 
-        >>> str(RunGrouping(((0, 1, 2), (3, 4)), 2)), str(RunGrouping(((0,), (1,)), 1))
+        >>> str(RunBatchingPlan(((0, 1, 2), (3, 4)), 2)), str(RunBatchingPlan(((0,), (1,)), 1))
         ('5 runs in batches of 3 and 2, on 2 processes', '2 runs, one after the other')
         """
         runs = sum(map(len, self.groups))
@@ -91,13 +91,13 @@ class RunGrouping:
 
 def group_runs_for_batching(
     scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, max_group_size: int = MAX_RUNS_PER_GROUP
-) -> RunGrouping:
+) -> RunBatchingPlan:
     """Split runs into groups that can train together in batches, small enough that every process has work.
 
     If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
     processes, so their runs are executed one at a time.
     """
-    keys = [compute_batching_key(scenario) if lanes else None for scenario in scenarios]
+    keys = [compute_batch_compatibility_key(scenario) if lanes else None for scenario in scenarios]
     is_serial = all(scenario.engine.kind == "serial" for scenario in scenarios)
     count = count_worker_processes(
         parallel, sum(scenario.rounds for scenario in scenarios), trains_in_process=is_serial
@@ -115,10 +115,10 @@ def group_runs_for_batching(
         cuts = [round(part * len(indices) / parts) for part in range(parts + 1)]
         groups += [tuple(indices[first:last]) for first, last in pairwise(cuts)]
     groups.sort(key=lambda group: group[0])
-    return RunGrouping(tuple(groups), max(1, min(count, len(groups))))
+    return RunBatchingPlan(tuple(groups), max(1, min(count, len(groups))))
 
 
-def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: ResultCallback) -> None:
+def execute_runs_in_shared_batches(runs: Mapping[int, Suspendable[RunResult]], on_result: ResultCallback) -> None:
     """Execute several runs round by round with shared training batches, and pass each result to `on_result`.
 
     Runs start in order, as many at a time as fit in `MEMORY_BUDGET_BYTES`, and always at least one.
@@ -132,5 +132,5 @@ def run_together(runs: Mapping[int, Suspendable[RunResult]], on_result: ResultCa
 
     queue = deque(runs.items())
     while queue:
-        _GARBAGE.collect_if_above(MEMORY_BUDGET_BYTES // 4)
+        _GARBAGE.collect_if_above_byte_limit(MEMORY_BUDGET_BYTES // 4)
         _GARBAGE.nbytes += BatchedRuns(on_result).run_all(queue, MEMORY_BUDGET_BYTES)

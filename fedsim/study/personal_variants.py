@@ -10,10 +10,10 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.scenario import Scenario, parse_yaml_text
 from fedsim.study.strategies import (
-    CommandLineVariant,
+    CommandLineScenarioVariant,
     StrategySpecs,
-    append_variants,
-    load_with_strategies,
+    append_scenario_variants,
+    load_scenario_with_strategies,
     parse_strategies,
 )
 
@@ -21,13 +21,13 @@ LOCAL, FINETUNE = "local", "finetune"
 """The baselines: local training only, and FedAvg with fine-tuning before each evaluation."""
 
 
-class PersonalVariant(CommandLineVariant):
+class PersonalizationVariant(CommandLineScenarioVariant):
     """A personalization method to compare, as a dict of scenario keys. It comes from the `--personal` option."""
 
     option = "--personal"
 
 
-def add_personal_variants(
+def add_personalization_variants(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: StrategySpecs | None,
     methods: str | Iterable[str],
@@ -41,8 +41,8 @@ def add_personal_variants(
     ------
     ScenarioError : the scenario or the list of methods is invalid.
     """
-    scenario = load_with_strategies(source, None, overrides)
-    variants = build_personal_variants(methods)
+    scenario = load_scenario_with_strategies(source, None, overrides)
+    variants = build_personalization_variants(methods)
     if scenario.personal is not None:
         configured = serialize_config_value(scenario.personal)
         for variant in variants:  # The scenario's options, such as `private`, still hold for its own method.
@@ -53,15 +53,15 @@ def add_personal_variants(
             overrides = [*overrides, "personal=null"]
     if scenario.evaluate.clients is None:
         overrides = [*overrides, "evaluate.clients=all"]
-    return append_variants(source, strategies, variants, overrides), [*overrides]
+    return append_scenario_variants(source, strategies, variants, overrides), [*overrides]
 
 
-def build_personal_variants(methods: str | Iterable[str]) -> list[CommandLineVariant]:
+def build_personalization_variants(methods: str | Iterable[str]) -> list[CommandLineScenarioVariant]:
     """Return a scenario variant for each personalization method, plus the baselines `local` and `finetune`.
 
     Methods are written as `name:option=value,...`. A baseline that is listed, to set its options, is not added again.
 
-    >>> [variant["name"] for variant in build_personal_variants("ditto:proximal_mu=0.1,finetune:epochs=3")]
+    >>> [variant["name"] for variant in build_personalization_variants("ditto:proximal_mu=0.1,finetune:epochs=3")]
     ['ditto:proximal_mu=0.1', 'finetune:epochs=3', 'local']
 
     Raises
@@ -76,8 +76,8 @@ def build_personal_variants(methods: str | Iterable[str]) -> list[CommandLineVar
     return [_build_personalization_variant(name, options) for name, options in listed]
 
 
-def _build_personalization_variant(name: str, options: dict[str, str]) -> CommandLineVariant:
-    variant = PersonalVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
+def _build_personalization_variant(name: str, options: dict[str, str]) -> CommandLineScenarioVariant:
+    variant = PersonalizationVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
     values = {key: parse_yaml_text(value) for key, value in options.items()}
     if name == FINETUNE:
         if unknown := sorted(values.keys() - {"epochs"}):

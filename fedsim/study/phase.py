@@ -18,25 +18,35 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell, UpdateErrors, find_border_cells
-from fedsim.analysis.phase.files import write_phase_files
-from fedsim.analysis.phase.map import PhaseMap, PredictionCheck
+from fedsim.analysis.phase.cells import (
+    PhaseDiagramAxis,
+    PhaseDiagramCell,
+    UpdateBiasAndVariance,
+    find_cells_where_winner_changes,
+)
+from fedsim.analysis.phase.files import write_phase_diagram_files
+from fedsim.analysis.phase.map import BestStrategyPredictionCheck, PhaseMap
 from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
 from fedsim.engine.experiment import build_experiment
-from fedsim.metrics.outputs import locate_summary_store
+from fedsim.metrics.outputs import locate_database_from_summary
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
 from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
-from fedsim.store.sink import deliver_spool
+from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.axes import allow_fractional_values
-from fedsim.study.batch import PlannedRun, compute_run_hash, lock_study_folder, split_finished_runs
-from fedsim.study.strategies import StrategySpecs, get_compared_entries, load_with_strategies, replace_strategy
+from fedsim.study.axes import undo_integer_rounding_of_axis
+from fedsim.study.batch import PlannedRun, compute_run_hash, lock_study_folder, split_finished_and_pending_runs
+from fedsim.study.strategies import (
+    StrategySpecs,
+    get_compared_methods_by_label,
+    load_scenario_with_strategies,
+    replace_strategy,
+)
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -54,10 +64,10 @@ def load_phase_scenario(
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     try:
-        scenario = load_with_strategies(source, family, overrides)
+        scenario = load_scenario_with_strategies(source, family, overrides)
         variants = scenario.origin.variants if scenario.origin is not None else ()
         if scenario.compare is None and not variants:
-            scenario = load_with_strategies(source, DEFAULT_STRATEGIES, overrides)
+            scenario = load_scenario_with_strategies(source, DEFAULT_STRATEGIES, overrides)
     except ScenarioError as error:
         raise _point_error_to_cli_options(error, {"--strategies": "--family"}) from None
     if variants:
@@ -84,7 +94,7 @@ class _PhaseDiagramRunner:
 
     def run_all(self, plan: Sequence[PlannedRun], stage: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
-        results, jobs = split_finished_runs(self.folder, plan, overwrite=self.overwrite)
+        results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
         if self.on_progress is not None:
             self.on_progress(f"{stage}: {len(plan)} runs" + (f", {len(results)} finished before" if results else ""))
 
@@ -112,8 +122,8 @@ class _PhaseDiagramRunner:
 
 def phase(
     scenario: Scenario,
-    x: PhaseAxis,
-    y: PhaseAxis,
+    x: PhaseDiagramAxis,
+    y: PhaseDiagramAxis,
     *,
     seeds: Sequence[int],
     updates: int | None = None,
@@ -151,8 +161,8 @@ def phase(
         )
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
-    x, y = allow_fractional_values(x, scenario), allow_fractional_values(y, scenario)
-    rules = _add_varied_option_to_labels(get_compared_entries(scenario))
+    x, y = undo_integer_rounding_of_axis(x, scenario), undo_integer_rounding_of_axis(y, scenario)
+    rules = _add_varied_option_to_labels(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
     plan = [
@@ -168,25 +178,27 @@ def phase(
         for number, ((column, row), setting) in enumerate(settings.items()):
             cell_results = results[number * len(seeds) : (number + 1) * len(seeds)]
             errors = _read_update_errors(cell_results, tags)
-            cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds))
+            cells.append(
+                PhaseDiagramCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds)
+            )
         failed = _select_failed_runs(results)
         phase_map = PhaseMap(scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), failed)
-        write_phase_files(phase_map)  # Save the map now, in case the border trials are interrupted.
-        pairs = _select_evenly_spaced_items(find_border_cells(cells), trials)
+        write_phase_diagram_files(phase_map)  # Save the map now, in case the border trials are interrupted.
+        pairs = _select_evenly_spaced_items(find_cells_where_winner_changes(cells), trials)
         if pairs:
             plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
             validations, trial_results = _test_predictions_by_training(runner, pairs, plain, rules, seeds)
             phase_map = replace(
                 phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
             )
-            write_phase_files(phase_map)
+            write_phase_diagram_files(phase_map)
     return phase_map
 
 
 def _build_grid_cell_scenarios(
     scenario: Scenario,
-    x: PhaseAxis,
-    y: PhaseAxis,
+    x: PhaseDiagramAxis,
+    y: PhaseDiagramAxis,
     positions: Sequence[tuple[int, int]],
     rules: Sequence[Any],
     probes: int,
@@ -271,7 +283,7 @@ def _point_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) 
     )
 
 
-def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateErrors]:
+def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateBiasAndVariance]:
     """Return the squared bias and the variance of each strategy's update in one cell of a grid of settings.
 
     The values are relative to the full-participation update. Closed-form values are used where they exist.
@@ -285,13 +297,15 @@ def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> d
             for into, name in ((bias2, "probe_bias2"), (variance, "probe_variance")):
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
                 into[index, seed] = total / sums["probe_full"]
-    return {label: UpdateErrors(bias2[index], variance[index]) for index, label in enumerate(tags)}
+    return {label: UpdateBiasAndVariance(bias2[index], variance[index]) for index, label in enumerate(tags)}
 
 
 def _sum_probe_metrics(run: RunResult) -> Mapping[str, float]:
     """Return a run's estimates of bias and variance (its `probe_*` metrics), each summed over the rounds."""
     with suppress(OSError, SQLAlchemyError, StoreError):  # Unwritten metrics are reported as missing below.
-        deliver_spool(run.folder / SPOOL_FILE, locate_summary_store(run.folder, run.summary) or run.summary["store"])
+        write_spool_file_to_database(
+            run.folder / SPOOL_FILE, locate_database_from_summary(run.folder, run.summary) or run.summary["store"]
+        )
     frame = load_run(run.folder)
     probed = frame[frame.metric.str.startswith("probe_")].groupby("metric").value.sum()
     sums = {str(name): float(total) for name, total in probed.items()}
@@ -316,11 +330,11 @@ def build_full_participation_scenario(setting: Scenario) -> Scenario:
 
 def _test_predictions_by_training(
     runner: _PhaseDiagramRunner,
-    pairs: Sequence[tuple[PhaseCell, str, str]],
+    pairs: Sequence[tuple[PhaseDiagramCell, str, str]],
     settings: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
-) -> tuple[list[PredictionCheck], list[RunResult]]:
+) -> tuple[list[BestStrategyPredictionCheck], list[RunResult]]:
     """Test the predicted best strategy by training, in the grid cells whose neighbor has a different best strategy.
 
     Each such cell runs both strategies, and a reference with full participation.
@@ -354,7 +368,9 @@ def _test_predictions_by_training(
             models = [_load_final_model(results[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
             losses.append(np.array([float(results[key].final.get("test_loss", np.nan)) for key in keys]))
-        validations.append(PredictionCheck(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
+        validations.append(
+            BestStrategyPredictionCheck(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1]))
+        )
     return validations, list(results.values())
 
 

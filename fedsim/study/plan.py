@@ -13,7 +13,7 @@ from statistics import median
 from fedsim.core import CapacityError
 from fedsim.core.state import flatten_state
 from fedsim.engine.experiment import Experiment, build_experiment
-from fedsim.engine.run.capacity import MAX_USED_FRACTION, estimate_client_state, format_bytes
+from fedsim.engine.run.capacity import MAX_USED_FRACTION, estimate_client_state_size, format_bytes
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
@@ -54,7 +54,7 @@ class ResourceRequirement:
 
 
 @dataclass(frozen=True)
-class TrialTimings:
+class TrialRunTimings:
     """The timings, in seconds, of the short run from which `fedsim plan` estimates a full run's duration.
 
     They cover startup, one round, one evaluation, and one estimate of the update's bias and variance.
@@ -79,7 +79,7 @@ class RunEstimate:
     cohorts: CohortSizes
     requirements: tuple[ResourceRequirement, ...]
     free_bytes: Mapping[str, int]
-    timings: TrialTimings | None = None
+    timings: TrialRunTimings | None = None
 
     @property
     def settings(self) -> dict[str, ValueWithSource]:
@@ -104,7 +104,7 @@ class RunEstimate:
         """Return the total bytes that the run needs of one resource: `ram`, `disk` or `object store`."""
         return sum(need.nbytes for need in self.requirements if need.resource == resource)
 
-    def check_capacity(self) -> None:
+    def check_memory_and_disk_suffice(self) -> None:
         """Check that this machine has enough memory and disk space for the run.
 
         Raises
@@ -127,10 +127,10 @@ class RunEstimate:
             raise CapacityError("\n".join(["this run does not fit on this machine", *lines, advice]))
 
 
-def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
+def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
 
-    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_capacity` reports what does not fit.
+    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_memory_and_disk_suffice` reports what does not fit.
 
     Raises
     ------
@@ -147,7 +147,7 @@ def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
         num_clients=experiment.population.num_clients,
         num_parameters=experiment.trainer.layout.size,
         cohorts=cohorts,
-        requirements=tuple(list_requirements(experiment, cohorts)),
+        requirements=tuple(list_memory_and_disk_needs(experiment, cohorts)),
         free_bytes=free,
     )
     fits = all(
@@ -182,7 +182,7 @@ def _summarize_async_update_arrivals(experiment: Experiment) -> ArrivalSummary:
     server = experiment.scenario.buffered_server
     assert server is not None
     return summarize_arrivals(
-        experiment.arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
+        experiment.update_arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
     )
 
 
@@ -199,11 +199,11 @@ def _list_async_memory_needs(experiment: Experiment) -> Iterator[ResourceRequire
         yield ResourceRequirement("updates in flight", summary.max_jobs * 4 * layout.size, "ram", note)
 
 
-def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
+def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
     """Yield the memory and disk space that a run needs in addition to its loaded data, model and process."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
-    rule, need = scenario.strategy, estimate_client_state(experiment, Path.cwd())
+    rule, need = scenario.strategy, estimate_client_state_size(experiment, Path.cwd())
     if rule.rule is not None:
         state = flatten_state(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
         yield ResourceRequirement(
@@ -243,7 +243,7 @@ def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[
         yield ResourceRequirement("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
 
 
-def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
+def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialRunTimings:
     """Time a few rounds of the scenario. The first round is a warm-up and is not counted."""
     scenario = experiment.scenario
     short = replace(
@@ -262,7 +262,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
     seconds = collector.get_values("round_s")
     steady = seconds[1:] or seconds
     record_seconds = collector.get_values("record_s")
-    return TrialTimings(
+    return TrialRunTimings(
         rounds=len(seconds),
         startup_s=float(run.summary["timing"]["startup_s"]),
         round_s=median(steady) + median(record_seconds or [0.0]),

@@ -13,13 +13,13 @@ from pathlib import Path
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import resolve_path
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.folder import hash_params, read_previous_run
 from fedsim.metrics.scalars_csv import SCALARS, read_scalars
 from fedsim.metrics.summary import read_summary
-from fedsim.study.verify import SavedState, VerificationResult
+from fedsim.study.verify import SavedRunState, VerificationResult
 
 
 def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
@@ -52,22 +52,22 @@ def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with accepting_stored_input(old_release=past.began_in_old_format):
+    with loading_saved_scenario(old_release=past.began_in_old_format):
         experiment = replace(build_experiment(past.scenario, None, past.inputs), recorded_scalars=recorded)
     replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
     method = f"replayed from {len(recorded)} lines of {SCALARS}"
     return VerificationResult(
-        SavedState(0), SavedState(last, None, digest), ("parameters",), differences, method=method
+        SavedRunState(0), SavedRunState(last, None, digest), ("parameters",), differences, method=method
     )
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
     """Return the global model after applying the zeroth-order updates recorded for the first `rounds` rounds."""
-    strategy = experiment.create_server_strategy(experiment.create_environment())
+    strategy = experiment.create_server_strategy(experiment.create_participation_simulator())
     strategy.initialize_state(experiment.trainer.create_initial_model())
     grid = SerialGrid(experiment.build_host_plan(), experiment.data, experiment.num_nodes)
     for round in range(1, rounds + 1):
-        strategy.step(round, grid.collect(grid.send_work(strategy.choose_participants(round, grid))).replies)
+        strategy.step(round, grid.collect(grid.send_training_tasks(strategy.choose_participants(round, grid))).replies)
     assert strategy.state is not None, "a run has begun"
     return strategy.state.params

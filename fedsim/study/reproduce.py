@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.cards.files import read_card_json, write_card_files
-from fedsim.analysis.cards.result import CardResult
-from fedsim.analysis.comparison import ComparedRun, Comparison, Target
+from fedsim.analysis.cards.result import PaperReproductionResult
+from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
@@ -25,11 +25,17 @@ from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.claim import Claim
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
-from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node, find_node, to_plain_value
-from fedsim.scenario.validation import INVALID, ValidationContext, validate_node
+from fedsim.scenario.tree import (
+    MappingNode,
+    SourceLocation,
+    find_yaml_node_at_path,
+    find_yaml_node_or_ancestor,
+    yaml_node_to_python_value,
+)
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_yaml_node
 from fedsim.study.compare import compare
 from fedsim.study.seeds import resolve_seeds
-from fedsim.study.strategies import get_compared_entries
+from fedsim.study.strategies import get_compared_methods_by_label
 from fedsim.system.portable import count_usable_cores
 from fedsim.system.signals import StopSignals
 
@@ -96,13 +102,13 @@ def read_card_section(path: Path) -> tuple[Card | None, str]:
     Nothing else is read, so the data need not be available.
     """
     tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
-    node, data = find_node(tree, ("card",)), find_node(tree, ("data", "dataset"))
+    node, data = find_yaml_node_at_path(tree, ("card",)), find_yaml_node_at_path(tree, ("data", "dataset"))
     card = (
-        validate_node(node, Card, ("card",), node.location, ValidationContext())
+        validate_yaml_node(node, Card, ("card",), node.location, ValidationContext())
         if isinstance(node, MappingNode)
         else INVALID
     )
-    return (card if isinstance(card, Card) else None), str(to_plain_value(data)) if data is not None else ""
+    return (card if isinstance(card, Card) else None), str(yaml_node_to_python_value(data)) if data is not None else ""
 
 
 def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> Iterator[Problem]:
@@ -110,11 +116,11 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
 
     A run that `--quick` or `--set rounds=...` has shortened may end before a claim's round. That claim is undecided.
     """
-    card, entries = _get_scenario_card(scenario), get_compared_entries(scenario)
+    card, entries = _get_scenario_card(scenario), get_compared_methods_by_label(scenario)
 
     def locate(key: str, message: str) -> Problem:
         assert scenario.origin is not None, "a card is read from a file"
-        location = find_nearest_node(scenario.origin.tree, tuple(key.split("."))).location
+        location = find_yaml_node_or_ancestor(scenario.origin.tree, tuple(key.split("."))).location
         return Problem(location.file, location.line, location.column, key, message)
 
     references: list[tuple[str, str, object, Claim | PublishedResult | None]] = [
@@ -165,7 +171,7 @@ def reproduce(
     signals: StopSignals | None = None,
     on_result: Callable[[ComparedRun], None] | None = None,
     on_progress: Callable[[str], None] | None = None,
-) -> CardResult:
+) -> PaperReproductionResult:
     """Run a paper's experiment from its card file, test the paper's claims, and write the verdicts, plots and report.
 
     After an interruption, the same call continues and reuses the finished runs.
@@ -194,7 +200,7 @@ def reproduce(
         seeds=seed_list,
         out=folder,
         baseline=card.baseline,
-        target=None if card.target is None else Target(card.target.metric, card.target.value),
+        target=None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
         last=card.last,
         extra_metrics=card.metrics,
         overwrite=overwrite,
@@ -210,7 +216,7 @@ def reproduce(
         *map(_format_scenario_override, overrides),
         *([] if seeds is None else [f"seeds {', '.join(map(str, seed_list))}"]),
     ]
-    result = CardResult(
+    result = PaperReproductionResult(
         name=name,
         card=card,
         comparison=comparison,
@@ -242,7 +248,7 @@ def hash_data_by_seed(scenario: Scenario, comparison: Comparison) -> dict[str, s
     """
     with_own_data = {
         label: entry.scenario
-        for label, entry in get_compared_entries(scenario).items()
+        for label, entry in get_compared_methods_by_label(scenario).items()
         if isinstance(entry, Variant) and entry.scenario.data != scenario.data
     }
     hashes = {}

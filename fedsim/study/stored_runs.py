@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from fedsim.core.config.inputs import HashedInput, describe_input_changes
+from fedsim.core.config.inputs import HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, RUN_FORMAT, RunMetadata
 from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify
@@ -33,7 +33,7 @@ class PlannedRunProtocol(Protocol):
         """The scenario that the run will execute."""
 
     @property
-    def inputs(self) -> tuple[HashedInput, ...]:
+    def inputs(self) -> tuple[HashedInputFile, ...]:
         """The run's input files, each with the hash of its content."""
 
 
@@ -45,15 +45,15 @@ class StoredRun:
     metadata: RunMetadata
 
     @property
-    def has_old_format(self) -> bool:
+    def has_old_folder_format(self) -> bool:
         """Whether an earlier release started the run, with an older format of the run folder."""
         return self.metadata.first_format < RUN_FORMAT.version
 
-    def has_label(self, planned: PlannedRunProtocol) -> bool:
+    def folder_name_starts_with_label(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the name of this run's folder starts with the label of a planned run."""
         return self.folder.name.startswith(f"{slugify(planned.label)}-")
 
-    def has_settings(self, planned: PlannedRunProtocol) -> bool:
+    def has_same_settings_as(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the stored run has the same settings as a planned run, ignoring the input files."""
         if self.metadata.scenario.get("seed") != planned.scenario.seed:
             return False
@@ -75,7 +75,7 @@ class StoredRun:
         Resuming such a run records `memory.of: update` in its settings, so the same value is set in the result.
         """
         if (
-            self.has_old_format
+            self.has_old_folder_format
             and scenario.memory.of is None
             and self.metadata.scenario["memory"].get("of") == "update"
         ):
@@ -88,11 +88,11 @@ class StoredRun:
         The settings and input files must be equal, and no later bug fix may have changed the results.
         """
         scenario, inputs = planned.scenario, planned.inputs
-        recorded = self.metadata.apply_original_defaults(self._adapt_scenario_to_legacy_run(scenario))
+        recorded = self.metadata.apply_original_release_defaults(self._adapt_scenario_to_legacy_run(scenario))
         return (
-            self.has_settings(planned)
+            self.has_same_settings_as(planned)
             and not describe_input_changes(self.metadata.inputs or (), inputs)
-            and not self.metadata.describe_later_bug_fixes(scenario)
+            and not self.metadata.describe_bug_fixes_since_run(scenario)
             and scenario_hash(recorded, inputs) == scenario_hash(scenario, inputs)
         )
 
@@ -111,12 +111,12 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     return runs
 
 
-def sort_by_matching_label(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
+def sort_runs_with_same_label_first(stored: Sequence[StoredRun], planned: PlannedRunProtocol) -> list[StoredRun]:
     """Sort stored runs so that those with a planned run's label come first. They are the most likely to match it."""
-    return sorted(stored, key=lambda run: not run.has_label(planned))
+    return sorted(stored, key=lambda run: not run.folder_name_starts_with_label(planned))
 
 
-def find_earlier_study(
+def find_study_from_older_release(
     candidates: Iterable[Path], plan: Sequence[PlannedRunProtocol], *, adds_runs: bool = False
 ) -> Path | None:
     """Return the folder in which an earlier release ran the same study, or None.
@@ -129,10 +129,11 @@ def find_earlier_study(
     """
     for folder in sorted(candidates):
         stored = [*list_stored_runs(folder), *list_stored_runs(folder / "tuning")]
-        if not any(old.has_old_format for old in stored):
+        if not any(old.has_old_folder_format for old in stored):
             continue
         matches = [
-            next((old for old in sort_by_matching_label(stored, run) if old.has_settings(run)), None) for run in plan
+            next((old for old in sort_runs_with_same_label_first(stored, run) if old.has_same_settings_as(run)), None)
+            for run in plan
         ]
         matched = {old.folder for old in matches if old is not None}
         has_others = len(matched) < len(stored)

@@ -26,7 +26,7 @@ from fedsim.scenario import (
     to_mapping,
 )
 from fedsim.scenario.messages import did_you_mean
-from fedsim.scenario.tree import to_plain_value
+from fedsim.scenario.tree import yaml_node_to_python_value
 from fedsim.scenario.types import get_config_keys
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
@@ -106,12 +106,12 @@ def _to_strategy_list(strategies: StrategySpecs) -> list[Any]:
     return [strategies] if is_single else list(cast(Iterable[StrategySpec], strategies))
 
 
-def format_compare_override(strategies: StrategySpecs) -> str:
+def format_strategy_list_override(strategies: StrategySpecs) -> str:
     """Convert a list of strategies to the scenario override `compare=[...]`, so that the scenario validates them.
 
-    >>> format_compare_override("fedavg,fedstale:beta=0.3")
+    >>> format_strategy_list_override("fedavg,fedstale:beta=0.3")
     'compare=[{"name": fedavg}, {"name": fedstale, "beta": 0.3}]'
-    >>> format_compare_override(["mifa", {"name": "fedstale", "beta": 0.3}])
+    >>> format_strategy_list_override(["mifa", {"name": "fedstale", "beta": 0.3}])
     'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
@@ -143,19 +143,19 @@ def _build_strategy_list_override(strategies: StrategySpecs) -> str | tuple[str,
     """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
     blocks = _to_strategy_list(strategies)
     try:
-        return format_compare_override(blocks)
+        return format_strategy_list_override(blocks)
     except TypeError:
         entries: list[Any] = []
         for strategy in blocks:
             entries += (
-                parse_yaml_text(format_compare_override(strategy).partition("=")[2])
+                parse_yaml_text(format_strategy_list_override(strategy).partition("=")[2])
                 if isinstance(strategy, str)
                 else [strategy]
             )
         return "compare", entries
 
 
-def assign_problems_to_options(
+def attribute_errors_to_cli_options(
     error: ScenarioError, number: int, compare_override: str | tuple[str, Any], strategies: StrategySpecs
 ) -> ScenarioError:
     """Rewrite a scenario error so that its problems name the `--strategies` or `--variant` option that caused them.
@@ -171,7 +171,7 @@ def assign_problems_to_options(
         else compare_override[1]
     ) or ()
     option_names = (
-        [f"{entry.option} {entry['name']}" for entry in strategies if isinstance(entry, CommandLineVariant)]
+        [f"{entry.option} {entry['name']}" for entry in strategies if isinstance(entry, CommandLineScenarioVariant)]
         if isinstance(strategies, list)
         else []
     )
@@ -188,22 +188,22 @@ def assign_problems_to_options(
     return ScenarioError([relocate(problem) for problem in error.problems])
 
 
-class CommandLineVariant(dict[str, Any]):
+class CommandLineScenarioVariant(dict[str, Any]):
     """A set of scenario changes to compare, as a dict of dotted keys. It comes from the `--variant` option."""
 
     option = "--variant"
 
 
-def parse_variant(text: str) -> CommandLineVariant:
+def parse_scenario_variant(text: str) -> CommandLineScenarioVariant:
     """Parse `--variant NAME:key=value,...`, with dotted keys and YAML values.
 
-    >>> parse_variant("all, x10:strategy={name: fedavg},client.lr=0.05,client.local_steps=2")
+    >>> parse_scenario_variant("all, x10:strategy={name: fedavg},client.lr=0.05,client.local_steps=2")
     {'name': 'all, x10', 'strategy': {'name': 'fedavg'}, 'client.lr': 0.05, 'client.local_steps': 2}
 
     Raises ScenarioError if the syntax is invalid.
     """
     name, colon, rest = text.partition(":")
-    variant = CommandLineVariant(name=name.strip())
+    variant = CommandLineScenarioVariant(name=name.strip())
     for option in _split_outside_brackets(rest, ",") if colon else []:
         key, equals, value = option.partition("=")
         if not equals or not key.strip() or not value.strip():
@@ -220,10 +220,10 @@ def parse_variant(text: str) -> CommandLineVariant:
     return variant
 
 
-def append_variants(
+def append_scenario_variants(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: StrategySpecs | None,
-    variants: Sequence[str | CommandLineVariant],
+    variants: Sequence[str | CommandLineScenarioVariant],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> StrategySpecs | None:
     """Return the list of strategies to compare, with the scenario variants from `--variant` appended.
@@ -233,15 +233,22 @@ def append_variants(
     if not variants:
         return strategies
     if strategies is None:
-        scenario = load_with_strategies(source, None, overrides)
+        scenario = load_scenario_with_strategies(source, None, overrides)
         listed = scenario.origin.tree.entries.get("compare") if scenario.origin is not None else None
-        entries = to_plain_value(listed.node) if listed is not None else [serialize_config_value(scenario.strategy)]
+        entries = (
+            yaml_node_to_python_value(listed.node)
+            if listed is not None
+            else [serialize_config_value(scenario.strategy)]
+        )
     else:
         entries = _to_strategy_list(strategies)
-    return [*entries, *(parse_variant(variant) if isinstance(variant, str) else variant for variant in variants)]
+    return [
+        *entries,
+        *(parse_scenario_variant(variant) if isinstance(variant, str) else variant for variant in variants),
+    ]
 
 
-def load_with_strategies(
+def load_scenario_with_strategies(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: StrategySpecs | None,
     overrides: Sequence[str | tuple[str, Any]],
@@ -259,18 +266,20 @@ def load_with_strategies(
         return from_dict(source, options) if isinstance(source, Mapping) else load(source, options)
     except ScenarioError as error:
         raise (
-            error if strategies is None else assign_problems_to_options(error, len(options), options[-1], strategies)
+            error
+            if strategies is None
+            else attribute_errors_to_cli_options(error, len(options), options[-1], strategies)
         ) from None
 
 
-def build_label(rule: Any, without: Container[str] = ()) -> str:
+def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
     """Return a strategy's label: its name and the options that differ from their defaults or from its preset.
 
     Options in `without` are omitted.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> from fedsim.strategies.corrections.scaffold import Scaffold
-    >>> build_label(FedStale(beta=0.3, on_empty="skip")), build_label(FedStale(correction=Scaffold()))
+    >>> build_strategy_label(FedStale(beta=0.3, on_empty="skip")), build_strategy_label(FedStale(correction=Scaffold()))
     ('fedstale:beta=0.3:on_empty=skip', 'fedstale:correction=scaffold')
     """
     return ":".join(
@@ -295,7 +304,7 @@ def _list_non_default_options(rule: Any) -> Iterator[tuple[str, Any]]:
             yield field.name, value
 
 
-def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
+def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
     """Return the strategies and scenario variants to compare, by label, from a scenario's `compare:` section.
 
     Without that section, return the scenario's own strategy. Its label omits the option names in `tuned`. Raises
@@ -308,7 +317,7 @@ def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict
     }
     rules = list(scenario.compare or ())
     if scenario.compare is None and not variants:
-        return {build_label(scenario.strategy, without=tuned): scenario.strategy}
+        return {build_strategy_label(scenario.strategy, without=tuned): scenario.strategy}
     # Variants keep their positions in the file, and strategies fill the remaining ones.
     entries = [variants.get(position) or rules.pop(0) for position in range(len(rules) + len(variants))]
     by_label: dict[str, Any] = {}
@@ -318,17 +327,17 @@ def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict
                 raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
             by_label[rule.name] = rule
             continue
-        name = build_label(rule)
+        name = build_strategy_label(rule)
         if rule in by_label.values():
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
         while name in by_label:
-            name, number = f"{build_label(rule)} #{number}", number + 1
+            name, number = f"{build_strategy_label(rule)} #{number}", number + 1
         by_label[name] = rule
     return by_label
 
 
-def find_explicit_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     """Return the dotted scenario keys that each compared strategy or variant sets explicitly, by label.
 
     If the scenario has no `compare:`, its own strategy counts as setting none.
@@ -358,7 +367,7 @@ def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
         raise ScenarioError([replace(problem, file=f"--strategies {name}") for problem in error.problems]) from None
 
 
-def merge_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
+def merge_scenario_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
     """Merge the errors of several strategies into one error that lists each problem once."""
     problems: list[Problem] = []
     for name, error in errors:

@@ -19,9 +19,14 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import PlannedRun, explain_reruns, lock_study_folder, split_finished_runs
+from fedsim.study.batch import (
+    PlannedRun,
+    explain_why_runs_are_repeated,
+    lock_study_folder,
+    split_finished_and_pending_runs,
+)
 from fedsim.study.search.trials import ProposedRun, TrialGenerator, TrialScorer, generate_trials
-from fedsim.study.strategies import load_with_strategies
+from fedsim.study.strategies import load_scenario_with_strategies
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.files import atomic_write
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -33,7 +38,7 @@ CSV_FILE = "sweep.csv"
 
 
 @dataclass(frozen=True)
-class GridPoint:
+class SweepRun:
     """One run of a sweep: its values of the swept keys, its scenario, its folder, and its result (None if not run)."""
 
     values: Mapping[str, Any]
@@ -66,11 +71,11 @@ class Sweep:
     """
 
     folder: Path
-    points: tuple[GridPoint, ...]
+    points: tuple[SweepRun, ...]
     scorer: TrialScorer | None = None
 
     @property
-    def failed(self) -> list[GridPoint]:
+    def failed(self) -> list[SweepRun]:
         """The sweep's runs that failed. In a hyperparameter search, a diverged trial does not count as a failure."""
         passed = () if self.scorer is None else ("diverged",)
         ended = ((point, point.outcome) for point in self.points if point.outcome is not None)
@@ -129,7 +134,7 @@ class Sweep:
         For each combination: its values, the number of successful runs, and each metric's
         mean with its confidence interval.
         """
-        groups: dict[str, list[GridPoint]] = {}
+        groups: dict[str, list[SweepRun]] = {}
         for point in self.points:
             others = {key: value for key, value in point.values.items() if key != "seed"}
             groups.setdefault(repr(others), []).append(point)
@@ -152,7 +157,7 @@ def sweep(
     lanes: bool = True,
     overwrite: bool = False,
     signals: StopSignals | None = None,
-    on_result: Callable[[GridPoint], None] | None = None,
+    on_result: Callable[[SweepRun], None] | None = None,
     on_progress: Callable[[str], None] | None = None,
 ) -> Sweep:
     """Run every combination of a scenario's `sweep:` values, or the trials of its search.
@@ -165,7 +170,7 @@ def sweep(
     ScenarioError : some combinations are invalid. All are reported before any run starts.
     Stopped : the sweep was interrupted. All runs and sweep.csv have been saved.
     """
-    scenario = load_with_strategies(source, None, overrides)
+    scenario = load_scenario_with_strategies(source, None, overrides)
     search = scenario.origin.search if scenario.origin is not None else None
     scorer = None if search is None else TrialScorer(search.options.metric)
     if search is None or scorer is None:
@@ -179,7 +184,7 @@ def sweep(
         naming = next(generate_trials(scenario, filled, TrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     first = None if search is None else plan
-    points: list[GridPoint] = []
+    points: list[SweepRun] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
         options = _SweepExecutionOptions(
             folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_result, on_progress
@@ -207,23 +212,23 @@ class _SweepExecutionOptions:
     lanes: bool
     overwrite: bool
     signals: StopSignals
-    on_result: Callable[[GridPoint], None] | None
+    on_result: Callable[[SweepRun], None] | None
     on_progress: Callable[[str], None] | None
 
 
 def _execute_batch_of_runs(
-    batch: Sequence[ProposedRun], options: _SweepExecutionOptions, points: list[GridPoint]
+    batch: Sequence[ProposedRun], options: _SweepExecutionOptions, points: list[SweepRun]
 ) -> list[RunResult]:
     """Execute a group of a hyperparameter sweep's runs and return their results.
 
     The runs are appended to `points`, the list of all the sweep's runs, and updated there as they finish.
     """
     plan = [PlannedRun.from_scenario(format_settings(values), scenario) for values, scenario in batch]
-    start, rerun_reasons = len(points), explain_reruns(options.folder, plan)
-    finished, jobs = split_finished_runs(options.folder, plan, overwrite=options.overwrite)
+    start, rerun_reasons = len(points), explain_why_runs_are_repeated(options.folder, plan)
+    finished, jobs = split_finished_and_pending_runs(options.folder, plan, overwrite=options.overwrite)
     for index, (values, _) in enumerate(batch):
         folder = (finished.get(index) or jobs[index]).folder
-        points.append(GridPoint(values, plan[index].scenario, folder, finished.get(index)))
+        points.append(SweepRun(values, plan[index].scenario, folder, finished.get(index)))
     if options.on_result is not None:
         for point in points[start:]:
             if point.outcome is not None:
@@ -269,12 +274,12 @@ def _expand_grid(
     return grid
 
 
-def _collect_final_metrics(point: GridPoint) -> dict[str, float]:
+def _collect_final_metrics(point: SweepRun) -> dict[str, float]:
     final = point.outcome.final.items() if point.outcome is not None and not point.outcome.exit_code else ()
     return {name: float(value) for name, value in final if name != "round"}
 
 
-def _build_run_result_row(point: GridPoint) -> dict[str, Any]:
+def _build_run_result_row(point: SweepRun) -> dict[str, Any]:
     outcome = point.outcome
     summary: Mapping[str, Any] = outcome.summary if outcome is not None else {}
     row: dict[str, Any] = {

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.inputs import resolve_path
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import NewerFormatError
 from fedsim.core.state import OUTLINE
@@ -42,7 +42,7 @@ from fedsim.metrics.registry import get_metric_definition
 from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import CheckpointConfig, Scenario
-from fedsim.scenario.sections import is_deterministic
+from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.system.files import check_path
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -51,7 +51,7 @@ OLDER_RELEASE_NOTE = "an earlier release began this run; the changelog lists cha
 
 
 @dataclass(frozen=True)
-class SavedState:
+class SavedRunState:
     """A run's state at its start, at a checkpoint or at its end.
 
     `fedsim verify` repeats the training from one such state and compares the result with a later one.
@@ -74,8 +74,8 @@ class VerificationResult:
     `first` and `last` are None if the run's files are too damaged to repeat any round.
     """
 
-    first: SavedState | None
-    last: SavedState | None
+    first: SavedRunState | None
+    last: SavedRunState | None
     compared: tuple[str, ...]
     differences: tuple[str, ...]
     remark: str = ""
@@ -118,7 +118,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     try:
         result = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
-        return VerificationResult(SavedState(0), SavedState(0), (), (*damage, *str(error).splitlines()))
+        return VerificationResult(SavedRunState(0), SavedRunState(0), (), (*damage, *str(error).splitlines()))
     except FedsimError as error:
         if not damage or isinstance(error, NewerFormatError):
             raise
@@ -129,7 +129,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
 
 def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
     past = read_previous_run(folder)
-    if not is_deterministic(past.scenario.engine):
+    if not requires_deterministic_gpu_kernels(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
     checkpoint_errors: list[str] = []
@@ -147,7 +147,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
         if rows.is_file():
             shutil.copy(rows, out / ROUNDS_FILE)  # The session truncates this file and appends to it.
         run_folder = RunFolder(out)
-        with accepting_stored_input(old_release=past.began_in_old_format):
+        with loading_saved_scenario(old_release=past.began_in_old_format):
             experiment = build_experiment(scenario, None, past.inputs)
         warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
         session = RunSession(
@@ -175,15 +175,15 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None
 
 def _find_saved_run_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
-) -> list[SavedState]:
+) -> list[SavedRunState]:
     """Return the points at which a run's state is available, in order: its start, its checkpoints and its end.
 
     A checkpoint of the last round is merged with the end. An invalid checkpoint is skipped, and its error is appended
     to `checkpoint_errors`.
     """
-    states = {0: SavedState(0)}
+    states = {0: SavedRunState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
-        states[summary["rounds"]] = SavedState(summary["rounds"], None, summary["params_sha256"])
+        states[summary["rounds"]] = SavedRunState(summary["rounds"], None, summary["params_sha256"])
     for path in checkpoint.list_checkpoints(locate_checkpoints(scenario, folder, run)):
         try:
             saved = checkpoint.verify_checkpoint(path, run, hash)
@@ -191,13 +191,13 @@ def _find_saved_run_states(
             checkpoint_errors.append(str(error))
             continue
         digest = states[saved.round].params_sha256 if saved.round in states else None
-        states[saved.round] = SavedState(saved.round, saved, digest)
+        states[saved.round] = SavedRunState(saved.round, saved, digest)
     return [states[round] for round in sorted(states)]
 
 
 def _choose_rounds_to_repeat(
-    states: list[SavedState], rounds: int | None, folder: Path
-) -> tuple[SavedState, SavedState]:
+    states: list[SavedRunState], rounds: int | None, folder: Path
+) -> tuple[SavedRunState, SavedRunState]:
     pairs = [(start, end) for index, start in enumerate(states) for end in states[index + 1 :]]
     if not pairs:
         raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
@@ -225,7 +225,13 @@ def _build_verification_scenario(scenario: Scenario, rounds: int, temporary: Pat
 
 
 def _compare_original_and_repeat(
-    first: SavedState, last: SavedState, summary: Mapping[str, Any], folder: Path, out: Path, *, has_old_format: bool
+    first: SavedRunState,
+    last: SavedRunState,
+    summary: Mapping[str, Any],
+    folder: Path,
+    out: Path,
+    *,
+    has_old_format: bool,
 ) -> VerificationResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
@@ -236,7 +242,7 @@ def _compare_original_and_repeat(
         compared.append("server and client state")
         run = summary["run"]
         repeated = checkpoint.verify_checkpoint(
-            out / checkpoint.CHECKPOINT_FOLDER / checkpoint.format_folder_name(last.round),
+            out / checkpoint.CHECKPOINT_FOLDER / checkpoint.format_checkpoint_folder_name(last.round),
             run,
             summary["scenario_hash"],
         )

@@ -1,12 +1,12 @@
 """The imports of the fork server that starts a study's workers. They are loaded once and shared by all workers."""
 
-from fedsim.system.garbage_collection import long_lived_allocations
+from fedsim.system.garbage_collection import exempting_objects_from_gc
 
-with long_lived_allocations():
+with exempting_objects_from_gc():
     import fedsim.engine.run.run
     import fedsim.study.batched_runs
     import fedsim.study.workers  # noqa: F401
     from fedsim.scenario import Scenario
-    from fedsim.scenario.types import map_keys_to_paths
+    from fedsim.scenario.types import map_option_names_to_dotted_keys
 
-    map_keys_to_paths(Scenario)  # Load all component catalogs once, instead of once in each worker.
+    map_option_names_to_dotted_keys(Scenario)  # Load all component catalogs once, instead of once in each worker.

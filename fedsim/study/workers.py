@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.core.config.inputs import HashedInput
+from fedsim.core.config.inputs import HashedInputFile
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import list_python_objects
 from fedsim.scenario.sections import get_requested_device
@@ -29,7 +29,7 @@ from fedsim.study.batch import (
     ResultCallback,
     RunJob,
     SequentialRunner,
-    estimate_max_hosts,
+    estimate_max_worker_processes,
     read_summary_or_empty,
 )
 from fedsim.study.cluster.connection import disconnect
@@ -40,7 +40,7 @@ from fedsim.study.forking import (
     count_worker_processes,
     start_fork_server,
 )
-from fedsim.study.lanes import group_runs_for_batching, run_together
+from fedsim.study.lanes import execute_runs_in_shared_batches, group_runs_for_batching
 from fedsim.system.portable import count_usable_cores
 from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
@@ -62,7 +62,7 @@ def run_in_workers(
 
     Raises Stopped after a signal, when all workers have ended.
     """
-    hosts = estimate_max_hosts([job.scenario for group in groups for job in group.values()])
+    hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
     count = min(parallel, len(groups))
     workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
@@ -115,9 +115,9 @@ def run_study_jobs(
     on_progress : the callback for progress messages.
     """
     for engine in (job.scenario.engine for job in jobs.values() if get_requested_device(job.scenario.engine) == "cuda"):
-        from fedsim.engine.run.gpu_hosts import require_device  # This loads PyTorch.
+        from fedsim.engine.run.gpu_hosts import require_cuda_if_requested  # This loads PyTorch.
 
-        require_device(engine)  # Raise one error for the study instead of one per run.
+        require_cuda_if_requested(engine)  # Raise one error for the study instead of one per run.
     paths = (job.scenario.checkpoint.path for job in jobs.values() if job.scenario.checkpoint)
     for url in filter(is_url, dict.fromkeys(filter(None, paths))):
         CheckpointURL(url).check_protocol().check_access()  # Raise one error for the study instead of one per run.
@@ -134,7 +134,7 @@ def run_study_jobs(
     disconnect()
     indices = list(jobs)
     needs_this_process = any(list_python_objects(job.scenario) for job in jobs.values())
-    runner = SequentialRunner(signals, estimate_max_hosts([job.scenario for job in jobs.values()]))
+    runner = SequentialRunner(signals, estimate_max_worker_processes([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
@@ -156,7 +156,7 @@ def run_study_jobs(
         return
     with signals.install_handlers(), runner:
         for group in groups:
-            run_together({index: runner.run_job(job) for index, job in group.items()}, on_result)
+            execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in group.items()}, on_result)
 
 
 def validate_runs_in_worker(
@@ -193,7 +193,7 @@ def validate_runs_in_worker(
     return code == 0
 
 
-def _dry_run_scenario_setup(specs: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
+def _dry_run_scenario_setup(specs: Sequence[tuple[Any, str, Sequence[HashedInputFile]]], connection: Connection) -> int:
     """Load the data and model of each scenario without training. Return the exit code 0 if that succeeded."""
     from fedsim.engine.experiment import build_experiment
 
@@ -357,6 +357,6 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, connection: Connectio
                     index: RunJob(from_dict(mapping, folder=origin), folder, inputs, overwrite)
                     for index, (mapping, origin, folder, inputs, overwrite) in connection.recv().items()
                 }
-                run_together({index: runner.run_job(job) for index, job in jobs.items()}, send_result)
+                execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in jobs.items()}, send_result)
     except (EOFError, ConnectionError, Stopped):
         pass  # The parent has closed the connection or stopped this worker.

@@ -66,7 +66,7 @@ def _describe_free_space(path: Path) -> str:
         return f"the free space in {folder} is unknown"
 
 
-def sync_folder(folder: Path) -> None:
+def fsync_folder(folder: Path) -> None:
     """Flush a folder's entries to disk. This does not flush the contents of its files."""
     handle = os.open(folder, os.O_RDONLY)
     try:
@@ -99,11 +99,11 @@ def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) 
         except BaseException:
             temporary.unlink(missing_ok=True)
             raise
-        sync_folder(final.parent)
+        fsync_folder(final.parent)
 
 
 @contextmanager
-def atomic_folder(path: str | Path) -> Iterator[Path]:
+def create_folder_atomically(path: str | Path) -> Iterator[Path]:
     """Yield a new temporary folder. If the block succeeds, sync its files and rename it to `path`.
 
     `path` must be missing or empty, and it gets all files at once. Raises `DiskError` if the disk is full or the parent
@@ -119,12 +119,12 @@ def atomic_folder(path: str | Path) -> Iterator[Path]:
             for folder, _, names in os.walk(temporary):
                 for name in names:
                     _sync_file(Path(folder) / name)
-                sync_folder(Path(folder))
+                fsync_folder(Path(folder))
             os.rename(temporary, final)
         except BaseException:
             shutil.rmtree(temporary, ignore_errors=True)
             raise
-        sync_folder(final.parent)
+        fsync_folder(final.parent)
 
 
 def _sync_file(path: Path) -> None:

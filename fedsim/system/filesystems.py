@@ -31,12 +31,12 @@ class Mount(NamedTuple):
     options: frozenset[str] = frozenset()
 
     @property
-    def is_network(self) -> bool:
+    def is_network_filesystem(self) -> bool:
         """Whether this is a network file system, whose files other machines may also use.
 
         FUSE file systems count unless they are known to be local, because sshfs and many others are built on FUSE.
 
-        >>> Mount("/home", "nfs4").is_network, Mount("/a", "fuse.sshfs").is_network, Mount("/", "ext4").is_network
+        >>> Mount("/home", "nfs4").is_network_filesystem, Mount("/a", "fuse.sshfs").is_network_filesystem, Mount("/", "ext4").is_network_filesystem
         (True, True, False)
         """
         return self.type in NETWORK_TYPES or (self.type.startswith("fuse") and self.type not in LOCAL_FUSE_TYPES)
@@ -51,7 +51,7 @@ def find_mount(path: Path) -> Mount:
 
 
 @lru_cache(maxsize=64)
-def has_shared_locks(folder: Path) -> bool:
+def supports_cross_machine_locks(folder: Path) -> bool:
     """Return whether a lock on a file in `folder` excludes every other process, on all machines."""
     if find_mount(folder).options & LOCAL_LOCK_OPTIONS:
         return False

@@ -22,7 +22,7 @@ def raise_gc_threshold() -> None:
 
 
 @contextmanager
-def long_lived_allocations() -> Iterator[None]:
+def exempting_objects_from_gc() -> Iterator[None]:
     """Pause garbage collection inside a `with` block, and then exempt all existing objects from future collections.
 
     Use it around imports. The collector of a forked child process then does not write to the memory pages of these
@@ -38,13 +38,13 @@ def long_lived_allocations() -> Iterator[None]:
             gc.enable()
 
 
-class GarbageCounter:
+class UncollectedBytesCounter:
     """Counts the bytes of discarded objects that only the garbage collector can free, to decide when to run it."""
 
     def __init__(self) -> None:
         self.nbytes = 0
 
-    def collect_if_above(self, max_bytes: int) -> None:
+    def collect_if_above_byte_limit(self, max_bytes: int) -> None:
         """Run the garbage collector if more than `max_bytes` are waiting to be freed.
 
         A collection takes about 0.1 s.

@@ -23,7 +23,7 @@ STYLE: dict[Any, Any] = {
 }
 
 
-def set_plain_log_ticks(axis: Any) -> None:
+def label_log_axis_with_plain_numbers(axis: Any) -> None:
     """Label a plot's logarithmic axis with plain numbers, because fedsim's plot style does not render TeX labels."""
 
     def format_minor_tick(value: float, _: int) -> str:

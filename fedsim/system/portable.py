@@ -125,7 +125,7 @@ def read_free_shared_memory() -> int:
 
 
 @cache
-def keep_freed_memory() -> None:
+def make_allocator_keep_freed_memory() -> None:
     """Make the allocator keep up to 256 MiB of freed memory for reuse. Has no effect without glibc.
 
     By default, glibc returns large arrays to the system at once, so every training step gets new, zeroed pages. That

@@ -21,7 +21,7 @@ from fedsim.core import DiskError, ScenarioError
 Digests = dict[str, tuple[str, int]]
 """The SHA-256 digest and the size of each file, by name."""
 CHECK_ACCESS = "check_access"
-"""The name under which `call_node_method` tests a host's access to a URL."""
+"""The name under which `call_node_with_remote_checkpoint` tests a host's access to a URL."""
 
 
 def is_url(path: str) -> bool:
@@ -91,7 +91,7 @@ class CheckpointURL:
                 "list, read, write and delete its objects"
             ) from error
 
-    def list_names(self, kind: str = "directory") -> list[str]:
+    def list_entry_names(self, kind: str = "directory") -> list[str]:
         """Return the sorted names of the remote folder's subfolders, or of its files if `kind` is "file"."""
         with self._open_filesystem() as (files, root):
             try:
@@ -178,7 +178,7 @@ def hash_files(folder: Path) -> Digests:
     return digests
 
 
-def call_node_method(node: Any, method: str, arguments: Sequence[Any]) -> Any:
+def call_node_with_remote_checkpoint(node: Any, method: str, arguments: Sequence[Any]) -> Any:
     """Call a method of a node (a group of clients) by name, with support for remote checkpoint folders.
 
     If the first argument is a `CheckpointURL`, the method receives a temporary local folder instead. The files are

@@ -21,7 +21,7 @@ def escape_control_characters(text: str) -> str:
     return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-class EscapingStream:
+class ControlCharacterEscapingStream:
     """Wraps standard output or standard error and escapes control characters.
 
     Attributes
@@ -45,10 +45,10 @@ class EscapingStream:
 
 
 @contextmanager
-def unescaped_output() -> Iterator[None]:
+def allowing_control_characters() -> Iterator[None]:
     """Let terminal control characters through inside this block, so that a user's program can print in color."""
     out, err = (
-        stream.rich_proxied_file if isinstance(stream, EscapingStream) else stream
+        stream.rich_proxied_file if isinstance(stream, ControlCharacterEscapingStream) else stream
         for stream in (sys.stdout, sys.stderr)
     )
     with redirect_stdout(out), redirect_stderr(err):

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.tabular.decoding import decode, is_workbook, read_bytes
+from fedsim.tabular.decoding import decode, is_excel_workbook, read_bytes
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import (
     SAMPLE_ROWS,
@@ -22,10 +22,10 @@ from fedsim.tabular.header import (
     build_header_from_names,
     drop_trailing_empty_cells,
     find_header,
-    is_comment,
+    is_comment_row,
     normalize_column_name,
 )
-from fedsim.tabular.records import Record, is_blank, iterate_json_records, iterate_text_records, read_worksheets
+from fedsim.tabular.records import Record, is_blank_row, iterate_json_records, iterate_text_records, read_worksheets
 
 DELIMITERS = (",", ";", "\t", "|")
 """The cell delimiters that the table reader detects automatically."""
@@ -50,7 +50,7 @@ AUTO_DIALECT = Dialect()
 
 
 @dataclass(frozen=True)
-class ParseCandidate:
+class TableFormatCandidate:
     """One possible way to parse a table file into rows: with a certain delimiter, or from a certain Excel sheet."""
 
     records: Callable[[], Iterator[Record]]
@@ -102,7 +102,7 @@ def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
     ]
 
 
-def list_parse_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[ParseCandidate]:
+def list_table_format_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[TableFormatCandidate]:
     """Open a table file and return the possible ways to parse it, one per delimiter or sheet, the likeliest first.
 
     Raises
@@ -110,9 +110,9 @@ def list_parse_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[P
     ReadError : the file cannot be read or decoded.
     """
     content = read_bytes(path)
-    if is_workbook(content):
+    if is_excel_workbook(content):
         sheets = read_worksheets(content, path, dialect.sheet)
-        return [ParseCandidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
+        return [TableFormatCandidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
     if dialect.sheet is not None:
         raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
     text = decode(content, path, dialect.encoding)
@@ -120,7 +120,7 @@ def list_parse_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[P
         raise ReadError(path, "is not a text file")
     suffixes = {suffix.lower() for suffix in path.suffixes}
     if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
-        return [ParseCandidate(partial(iterate_json_records, text, path))]
+        return [TableFormatCandidate(partial(iterate_json_records, text, path))]
     delimiters: Sequence[str] = (
         sorted(DELIMITERS, key=lambda delimiter: delimiter != "\t") if ".tsv" in suffixes else DELIMITERS
     )
@@ -129,7 +129,7 @@ def list_parse_candidates(path: Path, dialect: Dialect = AUTO_DIALECT) -> list[P
     if dialect.delimiter is not None:
         delimiters = [dialect.delimiter]
     return [
-        ParseCandidate(partial(iterate_text_records, text, delimiter, path), delimiter=delimiter)
+        TableFormatCandidate(partial(iterate_text_records, text, delimiter, path), delimiter=delimiter)
         for delimiter in delimiters
     ]
 
@@ -150,8 +150,8 @@ def read_cells(
     ------
     ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
     """
-    parses: list[tuple[TableHeader, ParseCandidate, list[Record]]] = []
-    for candidate in list_parse_candidates(path, dialect):
+    parses: list[tuple[TableHeader, TableFormatCandidate, list[Record]]] = []
+    for candidate in list_table_format_candidates(path, dialect):
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
             sample.extend(islice(candidate.records(), SAMPLE_ROWS))
@@ -180,7 +180,7 @@ def read_cells(
 
 
 def _has_row_names(sample: Sequence[Record], width: int) -> bool:
-    rows = [cells for _, cells in sample if not is_blank(cells)]
+    rows = [cells for _, cells in sample if not is_blank_row(cells)]
     is_wider = all(len(cells) == width + 1 for cells in rows) and any(cells[-1].strip() for cells in rows)
     return is_wider and len({cells[0] for cells in rows}) == len(rows)
 
@@ -192,9 +192,9 @@ def _iterate_data_rows(
     first_name = names[0].casefold()
     for line, cells in records:
         first = cells[0].strip() if cells else ""
-        if not first and is_blank(cells):
+        if not first and is_blank_row(cells):
             continue
-        if has_comments and first.startswith(("#", "```")) and is_comment(cells, width):
+        if has_comments and first.startswith(("#", "```")) and is_comment_row(cells, width):
             continue
         if first.casefold() == first_name and _is_repeated_header_row(cells, keys):
             continue
@@ -208,7 +208,7 @@ def _is_repeated_header_row(cells: list[str], keys: list[str]) -> bool:
 
 
 def _transpose_rows_to_columns(
-    path: Path, header: TableHeader, candidate: ParseCandidate, rows: Iterable[Record]
+    path: Path, header: TableHeader, candidate: TableFormatCandidate, rows: Iterable[Record]
 ) -> TableCells:
     width, named = len(header.names), len(drop_trailing_empty_cells(list(header.names)))
     chunks: list[list[str]] = [[] for _ in range(width)]

@@ -45,7 +45,7 @@ def read_bytes(path: Path) -> bytes:
                     _get_only_file_in_archive(path, [entry.name for entry in tar if entry.isfile()])
                 )
                 return member.read() if member else b""
-        if content.startswith(b"PK\x03\x04") and not is_workbook(content):
+        if content.startswith(b"PK\x03\x04") and not is_excel_workbook(content):
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 return archive.read(
                     _get_only_file_in_archive(path, [name for name in archive.namelist() if name[-1:] != "/"])
@@ -55,7 +55,7 @@ def read_bytes(path: Path) -> bytes:
     return content
 
 
-def is_workbook(content: bytes) -> bool:
+def is_excel_workbook(content: bytes) -> bool:
     """Return whether a file's bytes are an Excel workbook (.xlsx)."""
     return content.startswith(b"PK\x03\x04") and b"xl/workbook." in content
 

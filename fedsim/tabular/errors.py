@@ -21,7 +21,7 @@ class ReadError(ScenarioError):
         return ReadError, (self.path, self.message, self.line, self.option)
 
 
-def raise_problems(path: Path, problems: list[Problem]) -> None:
+def raise_if_file_has_problems(path: Path, problems: list[Problem]) -> None:
     """Raise a ScenarioError that lists the first problems in a file, sorted by line. Do nothing if there are none."""
     if not problems:
         return

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fedsim.tabular.records import Record, is_blank
+from fedsim.tabular.records import Record, is_blank_row
 
 SAMPLE_ROWS = 200
 """The number of rows at the top of a table file that are searched for the header."""
@@ -73,17 +73,17 @@ def drop_trailing_empty_cells(cells: list[str]) -> list[str]:
     return cells[:end]
 
 
-def is_comment(cells: list[str], width: int) -> bool:
+def is_comment_row(cells: list[str], width: int) -> bool:
     """Return whether a table row is a `#` comment. A row such as `#ff0000,3` that fills all columns is data.
 
-    >>> is_comment(["# from 2024", ""], 2), is_comment(["#ff0000", "3"], 2), is_comment(["# one", " two"], 2)
+    >>> is_comment_row(["# from 2024", ""], 2), is_comment_row(["#ff0000", "3"], 2), is_comment_row(["# one", " two"], 2)
     (True, False, True)
     """
     first = cells[0].lstrip()
     if not first.startswith(("#", "```")):
         return False
     is_prose = first.startswith("# ") and all(cell[:1] == " " and cell[1:2].isalpha() for cell in cells[1:])
-    return is_prose or is_blank(cells[1:]) or not len(drop_trailing_empty_cells(cells)) <= width <= len(cells)
+    return is_prose or is_blank_row(cells[1:]) or not len(drop_trailing_empty_cells(cells)) <= width <= len(cells)
 
 
 def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeader | None:
@@ -91,7 +91,7 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
 
     Return None if all rows are blank.
     """
-    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank_row(cells)]
     if not rows:
         return None
     wanted = {normalize_column_name(name) for name in expected}
@@ -108,17 +108,17 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     full = (
         row
         for row in rows
-        if len(row[1]) == width and _count_nonempty_cells(row[1]) > 1 and not is_comment(row[1], width)
+        if len(row[1]) == width and _count_nonempty_cells(row[1]) > 1 and not is_comment_row(row[1], width)
     )
     return _build_header(sample, *next(full, rows[0]), is_match=False)
 
 
 def build_header_from_names(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
     """Build a header from the user's column names, for a table file without a header row. Skip any title rows."""
-    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    rows = [(index, cells) for index, (_, cells) in enumerate(sample) if not is_blank_row(cells)]
     if not rows:
         return None
-    data = (row for row in rows if _count_nonempty_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
+    data = (row for row in rows if _count_nonempty_cells(row[1]) > 1 and not is_comment_row(row[1], len(names)))
     start, first = next(data, rows[0])
     is_match = len(drop_trailing_empty_cells(first)) <= len(names) <= len(first)
     return TableHeader(
@@ -138,7 +138,7 @@ def _build_header(sample: Sequence[Record], index: int, cells: list[str], *, is_
 
 
 def _compute_share_of_rows_with_width(records: Sequence[Record], width: int) -> float:
-    rows = [cells for _, cells in records if not is_blank(cells)]
+    rows = [cells for _, cells in records if not is_blank_row(cells)]
     return sum(len(drop_trailing_empty_cells(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
 
@@ -148,11 +148,11 @@ def _count_nonempty_cells(cells: list[str]) -> int:
 
 def _are_rows_titles_or_comments(above: Sequence[Record], header: list[str]) -> bool:
     """Return whether the rows above a possible header are titles and comments, so that skipping them loses no data."""
-    uncommented = [cells for _, cells in above if is_blank(cells) or not cells[0].lstrip().startswith("#")]
-    rows = [cells for cells in uncommented if not is_blank(cells)]
+    uncommented = [cells for _, cells in above if is_blank_row(cells) or not cells[0].lstrip().startswith("#")]
+    rows = [cells for cells in uncommented if not is_blank_row(cells)]
     if not rows:
         return True
     if any(map(_FRACTION.fullmatch, header)):  # This is a data row in which a value equals a column name.
         return False
-    is_set_apart = is_blank(uncommented[-1]) and len(rows) < 3
+    is_set_apart = is_blank_row(uncommented[-1]) and len(rows) < 3
     return is_set_apart or all(_count_nonempty_cells(cells) < _count_nonempty_cells(header) for cells in rows)

@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.stored_input import began_in_old_release
+from fedsim.core.config.stored_input import is_loading_run_from_old_release
 from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 
@@ -119,7 +119,7 @@ class NumberParser:
         delimiter = self._cells.delimiter
         if not has_comma:
             # Spreadsheets write semicolons where the comma is the decimal mark. Elsewhere, 1.234 is what it seems.
-            if began_in_old_release() or ("comma" not in self._marks and delimiter != ";"):
+            if is_loading_run_from_old_release() or ("comma" not in self._marks and delimiter != ";"):
                 return "point"
             if delimiter == "," and self._marks == {"comma"}:  # The other column may hold lists, such as "1,2".
                 return None

@@ -25,7 +25,7 @@ _ANY_SEPARATOR = re.compile(r"\s*[,;|]\s*|\s+")
 _MAX_CELL = 1 << 30
 
 
-def is_blank(cells: list[str]) -> bool:
+def is_blank_row(cells: list[str]) -> bool:
     """Return whether all cells of a table row are empty or hold only spaces."""
     return not any(map(str.strip, cells))
 

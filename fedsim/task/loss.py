@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
-from fedsim.task.masking import are_token_sequences, compute_unmasked_fraction
+from fedsim.task.masking import are_targets_token_sequences, compute_unmasked_token_fraction
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -103,7 +103,7 @@ class Loss(ABC):
         return {}
 
     @property
-    def has_fisher_scores(self) -> bool:
+    def supports_fisher_information(self) -> bool:
         """Whether the Fisher information can be computed for this loss."""
         return type(self).compute_fisher_scores is not Loss.compute_fisher_scores
 
@@ -143,11 +143,13 @@ class MaskableLoss(Loss):
 
     def compute_example_weights(self, y: Tensor) -> Tensor:
         """Return each example's weight in a mean loss, which is the fraction of its tokens that are not masked."""
-        return compute_unmasked_fraction(y) if are_token_sequences(y) else super().compute_example_weights(y)
+        return (
+            compute_unmasked_token_fraction(y) if are_targets_token_sequences(y) else super().compute_example_weights(y)
+        )
 
     def compute_batch_mean(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
-        if not are_token_sequences(y):
+        if not are_targets_token_sequences(y):
             return super().compute_batch_mean(output, y)
         shares = self.compute_example_weights(y)
         return (self.compute_per_example(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
@@ -158,7 +160,7 @@ class MaskableLoss(Loss):
         Each weight in `scale` is multiplied by the example's number of unmasked tokens. The weights are then
         normalized, so that their sum in each batch is unchanged.
         """
-        if not are_token_sequences(y[0]):
+        if not are_targets_token_sequences(y[0]):
             return scale
         shares = self.compute_example_weights(y.flatten(0, 1)).view(y.shape[:2])
         weights, scale = shares * scale, scale.expand_as(shares).contiguous()

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-def are_token_sequences(y: Tensor) -> bool:
+def are_targets_token_sequences(y: Tensor) -> bool:
     """Return whether a batch of targets consists of integer sequences, such as token ids."""
     return y.ndim > 1 and not y.is_floating_point()
 
@@ -21,17 +21,17 @@ def trim_target_padding(output: Tensor, y: Tensor) -> Tensor:
     A model's inputs are trimmed to the longest sequence of the batch, so its outputs may be shorter than the targets.
     The targets are trimmed only if all removed positions are masked.
     """
-    shorter = are_token_sequences(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
+    shorter = are_targets_token_sequences(y) and output.ndim == y.ndim + 1 and output.shape[1] < y.shape[1]
     return y[:, : output.shape[1]] if shorter and bool((y[:, output.shape[1] :] == IGNORE_INDEX).all()) else y
 
 
-def compute_unmasked_fraction(y: Tensor) -> Tensor:
+def compute_unmasked_token_fraction(y: Tensor) -> Tensor:
     """Return, for each example in a batch, the fraction of its targets that are not masked with -100."""
     counts = (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)
     return counts / y.shape[1:].numel()
 
 
-def select_unmasked(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+def select_unmasked_tokens(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten a batch of sequences, and return the logits and targets of the tokens that are not masked with -100."""
     scores, tokens = output.flatten(0, -2), trim_target_padding(output, y).flatten()
     is_unmasked = tokens != IGNORE_INDEX

@@ -92,14 +92,14 @@ class MeanMetric(TaskMetric):
         return float(total / count)
 
 
-def are_class_scores(output: Tensor, y: Tensor) -> bool:
+def are_outputs_class_scores(output: Tensor, y: Tensor) -> bool:
     """Return whether model outputs hold one score per class, as opposed to one value per target."""
     return output.ndim == y.ndim + 1
 
 
 def predict_labels(output: Tensor, y: Tensor) -> Tensor:
     """Return the predicted labels: the class with the highest score, or 1 where a binary logit is positive."""
-    return output.argmax(dim=-1) if are_class_scores(output, y) else (output > 0).to(y.dtype)
+    return output.argmax(dim=-1) if are_outputs_class_scores(output, y) else (output > 0).to(y.dtype)
 
 
 def to_float_arrays(*values: float | Sequence[float] | Tensor) -> BatchStatistics:

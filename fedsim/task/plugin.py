@@ -28,7 +28,7 @@ from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
     PluginOption,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
 )
@@ -36,7 +36,7 @@ from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, MaskableLoss, OutputKind
-from fedsim.task.masking import select_unmasked, trim_target_padding
+from fedsim.task.masking import select_unmasked_tokens, trim_target_padding
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
     call, options = _make_loss_or_metric_factory(extension_point, plugin_ref)
     output_kind = getattr(plugin_ref.target, "answers", getattr(plugin_ref.target, "model_output_kind", "any"))
     if output_kind not in get_args(OutputKind):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"has answers = {output_kind!r}, which is invalid; a custom loss's attribute `answers` (or "
@@ -111,7 +111,7 @@ class CustomLoss(MaskableLoss):
         """Reshape a batch for the metrics: flatten token sequences, and give real-valued outputs the targets' shape."""
         if output.numel() == y.numel():
             return output.reshape(y.shape), y
-        return select_unmasked(output, y) if output.ndim == y.ndim + 1 else (output, y)
+        return select_unmasked_tokens(output, y) if output.ndim == y.ndim + 1 else (output, y)
 
 
 def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -121,19 +121,19 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
     higher = getattr(target, "higher_is_better", None)
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has the attribute better = {better!r}; it must be 'higher' or 'lower'"
         )
     unit, given_name = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
     name = _to_snake_case(given_name if isinstance(given_name, str) and given_name else plugin_ref.name or "metric")
     if name in RESERVED_METRIC_NAMES:
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"is called {name!r}, a name reserved for {RESERVED_METRIC_NAMES[name]}; {RENAME_ADVICE}",
         )
     if (unit == "s") != name.endswith("_s"):
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"is called {name!r} with the unit {unit!r}, but a name must end in _s if and only if its unit is "
@@ -217,17 +217,19 @@ def _make_loss_or_metric_factory(
     target = plugin_ref.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
-            raise build_mismatch_error(extension_point, plugin_ref)
+            raise build_invalid_plugin_error(extension_point, plugin_ref)
         options, _ = read_plugin_options(extension_point, plugin_ref)
         return lambda self: target(**self.options()), options
     if not callable(target):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     try:
         names = [p.name for p in inspect.signature(target).parameters.values()][:2]
     except (ValueError, TypeError):
         names = []
     if len(names) < 2:
-        raise build_mismatch_error(extension_point, plugin_ref, "must take two arguments, the outputs and the targets")
+        raise build_invalid_plugin_error(
+            extension_point, plugin_ref, "must take two arguments, the outputs and the targets"
+        )
     if not inspect.isroutine(target):  # an object that can be called
         return lambda self: target, ()
     options, _ = read_plugin_options(extension_point, plugin_ref, without=names)

@@ -43,7 +43,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt
 
-from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
+from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
 from fedsim.optimizers.schedules import AnySchedule
 from fedsim.strategies.clusters.inner_rules import AnyRule
@@ -106,12 +106,12 @@ class Clustered(ClusterRule):
         """Start with all clients in one cluster."""
         return ClusterTree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
-    def build_query(self, state: ClusterTree, cohort: Cohort) -> ClientQuery | None:
+    def request_clustering_data(self, state: ClusterTree, cohort: Cohort) -> ClusteringDataRequest | None:
         """Request an update from every client, to cluster the clients by the similarity of their updates.
 
         This happens once, after the first `after` rounds in which all clients train a single model.
         """
-        return ClientQuery("deltas") if cohort.round == self.after + 1 else None
+        return ClusteringDataRequest("deltas") if cohort.round == self.after + 1 else None
 
     def assign_clients(
         self, state: ClusterTree, cohort: Cohort, answers: npt.NDArray[Any]
@@ -140,6 +140,6 @@ class Clustered(ClusterRule):
             labels = fcluster(tree, self.clusters, "maxclust")
         return labels.astype(np.int64) - 1, tree
 
-    def get_report_arrays(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
+    def get_cluster_plot_data(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
         """Return the hierarchical clustering of the clients, which the report draws as a dendrogram."""
         return {"cluster_tree": state.joined.ravel(), "cluster_leaves": state.leaves} if len(state.joined) else {}

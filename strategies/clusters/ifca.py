@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge
 
-from fedsim.core.clusters import ClientQuery, ClusterAssignment, ClusterRule
+from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
 from fedsim.core.contracts import Cohort, Ids, Population
 from fedsim.strategies.clusters.inner_rules import AnyRule
 from fedsim.strategies.fedavg import FedAvg
@@ -55,9 +55,9 @@ class IFCA(ClusterRule):
         """Return IFCA's initial state, in which all clients are assigned to the first cluster's model."""
         return np.zeros(population.num_clients, np.int64)
 
-    def build_query(self, state: Ids, cohort: Cohort) -> ClientQuery | None:
+    def request_clustering_data(self, state: Ids, cohort: Cohort) -> ClusteringDataRequest | None:
         """Request each participant's loss under every cluster's model, so that IFCA can assign it the best one."""
-        return ClientQuery("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
+        return ClusteringDataRequest("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
 
     def assign_clients(
         self, state: Ids, cohort: Cohort, answers: npt.NDArray[Any]

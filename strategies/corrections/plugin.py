@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.core.contracts import Correction
-from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_plugin_subclass
 from fedsim.plugins.reference import PluginRef
 
 WRAPPED_METHODS = (
@@ -24,7 +24,7 @@ WRAPPED_METHODS = (
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
-    cls = check_subclass(extension_point, plugin_ref, Correction, "a correction must define start and step")
+    cls = check_plugin_subclass(extension_point, plugin_ref, Correction, "a correction must define start and step")
     return build_plugin_config(extension_point, plugin_ref, "name", cls, wrapped_methods=WRAPPED_METHODS)
 
 

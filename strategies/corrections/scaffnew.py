@@ -105,7 +105,9 @@ class Scaffnew(Correction[ScaffnewState]):
 
     def _is_communication_round(self, state: ScaffnewState, round: int) -> bool:
         # The draw depends only on the seed and the round, so it is the same before and after training.
-        return bool(rng.draw_uniforms(rng.derive_key(state.population.seed, "scaffnew", round), 0) < self.probability)
+        return bool(
+            rng.draw_uniforms(rng.derive_rng_key(state.population.seed, "scaffnew", round), 0) < self.probability
+        )
 
     def build_instructions(self, state: ScaffnewState, cohort: Cohort) -> ClientInstructions:
         """Tell the clients whether their models were just averaged, and whether this round skips communication."""

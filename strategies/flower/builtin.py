@@ -49,7 +49,7 @@ class FlowerStrategyConfig(FlowerStrategyChoice, Protocol):
         """The strategy that a Flower wrapper, such as one for differential privacy, wraps; None if it is not set."""
 
     @property
-    def inner_or_default(self) -> FlowerStrategyChoice:
+    def wrapped_strategy_or_fedavg(self) -> FlowerStrategyChoice:
         """The strategy that a Flower wrapper, such as one for differential privacy, wraps. The default is FedAvg."""
 
 
@@ -67,7 +67,7 @@ def _get_constructor_parameters(name: str) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(_get_strategy_class(name)).parameters
 
 
-def is_wrapper(name: str) -> bool:
+def is_wrapper_strategy(name: str) -> bool:
     """Return whether a Flower strategy wraps another one, as those for differential privacy do."""
     return INNER in _get_constructor_parameters(name)
 
@@ -75,9 +75,11 @@ def is_wrapper(name: str) -> bool:
 def build_strategy(config: FlowerStrategyConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silence_flower_warnings():
-        if not is_wrapper(config.flower):
+        if not is_wrapper_strategy(config.flower):
             return _construct_strategy(config.flower, config.options)
-        inside = _construct_strategy(config.inner_or_default.flower, config.inner_or_default.options)
+        inside = _construct_strategy(
+            config.wrapped_strategy_or_fedavg.flower, config.wrapped_strategy_or_fedavg.options
+        )
         return _construct_strategy(config.flower, {INNER: inside, **config.options})
 
 
@@ -90,14 +92,14 @@ def find_strategy_problems(config: FlowerStrategyConfig) -> Iterator[tuple[str, 
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
     problems = list(_check_options("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in problems)
-    wrapper = known and is_wrapper(config.flower)
+    wrapper = known and is_wrapper_strategy(config.flower)
     if wrapper:
-        inner = config.inner_or_default
+        inner = config.wrapped_strategy_or_fedavg
         problems += _check_options("inner.", inner.flower, inner.options)
-        if inner.flower in list_strategy_names() and is_wrapper(inner.flower):
+        if inner.flower in list_strategy_names() and is_wrapper_strategy(inner.flower):
             problems.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
     elif known and config.inner is not None:
-        wrappers = ", ".join(name for name in list_strategy_names() if is_wrapper(name))
+        wrappers = ", ".join(name for name in list_strategy_names() if is_wrapper_strategy(name))
         problems.append(("inner", f"{config.flower} does not wrap another strategy; the wrappers are {wrappers}"))
     if not problems:
         try:

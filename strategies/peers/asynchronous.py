@@ -14,7 +14,7 @@ import numpy as np
 from annotated_types import Ge, Le, Len
 
 from fedsim.core import rng
-from fedsim.core.config.tagged import Tagged
+from fedsim.core.config.tagged import TaggedConfigUnion
 from fedsim.core.contracts import Ids
 
 Ticks = Annotated[int, Ge(0)]
@@ -50,7 +50,7 @@ class UniformDelay:
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
         """Draw a uniformly random delay, in rounds (ticks), for each gossip message that is sent in a round."""
-        uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.delay", round), senders, receivers)
+        uniform = rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.delay", round), senders, receivers)
         return self.low + np.floor(uniform * (self.high - self.low + 1)).astype(np.int64)
 
 
@@ -62,7 +62,7 @@ class AsynchronousGossip:
     """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
     buffer: Annotated[int, Ge(1)] = 1
     """A client merges when it has received this many models."""
-    delay: Annotated[ConstantDelay | UniformDelay, Tagged("kind")] = field(default_factory=ConstantDelay)
+    delay: Annotated[ConstantDelay | UniformDelay, TaggedConfigUnion("kind")] = field(default_factory=ConstantDelay)
     """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""
@@ -72,32 +72,34 @@ class AsynchronousGossip:
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
-    def create_clocks(self, seed: int, num_clients: int) -> ClientClocks:
+    def create_training_schedule(self, seed: int, num_clients: int) -> ClientTrainingSchedule:
         """Draw the round (tick) in which each client first trains in asynchronous gossip."""
         # All clocks are due at tick 0, which draws their first interval.
         return self._draw_training_intervals(
-            seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
+            seed, ClientTrainingSchedule(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
         )
 
-    def advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
+    def advance_training_schedule(
+        self, seed: int, clocks: ClientTrainingSchedule, tick: int
+    ) -> tuple[ClientTrainingSchedule, Ids]:
         """Advance asynchronous gossip by one round. Return each client's next training time, and who was due to train.
 
         Time is counted in ticks, one per round. A client that is due but absent skips this training.
         """
         return self._draw_training_intervals(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
-    def _draw_training_intervals(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
+    def _draw_training_intervals(self, seed: int, clocks: ClientTrainingSchedule, tick: int) -> ClientTrainingSchedule:
         clients = np.arange(len(clocks.due))
         # The draw depends on the client's number of earlier intervals, so it does not change while the client waits.
-        uniform = rng.draw_uniforms(rng.derive_key(seed, "gossip.interval"), clients, clocks.turns)
+        uniform = rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.interval"), clients, clocks.turns)
         low, high = self.interval
         wait = low + np.floor(uniform * (high - low + 1)).astype(np.int64)
         is_due = clocks.due == tick
-        return ClientClocks(np.where(is_due, tick + wait, clocks.due), clocks.turns + is_due)
+        return ClientTrainingSchedule(np.where(is_due, tick + wait, clocks.due), clocks.turns + is_due)
 
 
 @dataclass(frozen=True)
-class ClientClocks:
+class ClientTrainingSchedule:
     """The training schedule of asynchronous gossip: the round (tick) in which each client trains next.
 
     It also counts the waiting intervals that each client has drawn so far.

@@ -29,7 +29,7 @@ ITERATIONS = 300
 
 
 @dataclass(frozen=True)
-class MixingRows:
+class SparseMixingMatrix:
     """A sparse gossip mixing matrix, with one row for each of the M clients that average models in a round.
 
     The rows have K entries in total. All other clients keep their model.
@@ -52,21 +52,21 @@ class MixingRows:
     targets: Vector
 
     @staticmethod
-    def empty() -> MixingRows:
+    def empty() -> SparseMixingMatrix:
         """Return a mixing matrix without rows, for a round in which no client averages models."""
         none, nothing = np.zeros(0, np.int64), np.zeros(0)
-        return MixingRows(none, np.zeros(1, np.int64), none, none, nothing, nothing)
+        return SparseMixingMatrix(none, np.zeros(1, np.int64), none, none, nothing, nothing)
 
     @property
     def receivers(self) -> Ids:
         """The receiving client of each nonzero entry of the mixing matrix."""
         return np.repeat(self.clients, np.diff(self.starts))
 
-    def select(self, chosen: npt.NDArray[np.bool_]) -> MixingRows:
+    def select_rows(self, chosen: npt.NDArray[np.bool_]) -> SparseMixingMatrix:
         """Return the rows of the mixing matrix that a boolean mask selects."""
         entries = np.repeat(chosen, np.diff(self.starts))
         lengths = np.diff(self.starts)[chosen]
-        return MixingRows(
+        return SparseMixingMatrix(
             self.clients[chosen],
             np.concatenate([[0], np.cumsum(lengths)]).astype(np.int64),
             self.senders[entries],
@@ -91,7 +91,7 @@ class MixingRows:
         return mixed
 
 
-def build_mixing_rows(
+def build_mixing_matrix(
     receivers: Ids,
     senders: Ids,
     sent: Ids,
@@ -101,7 +101,7 @@ def build_mixing_rows(
     method: MixingMethod = "metropolis",
     self_weight: float | None = None,
     target: VarianceTarget = "all",
-) -> MixingRows:
+) -> SparseMixingMatrix:
     """Build a round's gossip mixing matrix from the K models that clients have received, given in any order.
 
     Parameters
@@ -125,13 +125,13 @@ def build_mixing_rows(
     )  # a fixed order, so that sums do not depend on the order of arrival
     mixed = np.concatenate([weights, own])[order]
     starts = np.concatenate([[0], np.cumsum(counts + 1)]).astype(np.int64)
-    rows = MixingRows(
+    rows = SparseMixingMatrix(
         clients.astype(np.int64), starts, column_clients[order], sent_rounds[order].astype(np.int64), mixed, mixed
     )
     return rows if target == "all" else _set_variance_target_weights(rows, target)
 
 
-def _set_variance_target_weights(rows: MixingRows, target: VarianceTarget) -> MixingRows:
+def _set_variance_target_weights(rows: SparseMixingMatrix, target: VarianceTarget) -> SparseMixingMatrix:
     """Add the weights that define each client's target in gossip's variance correction to a mixing matrix.
 
     Averaging models shrinks the variance of their parameters, so the correction rescales the average. The target is the
@@ -149,7 +149,7 @@ def _set_variance_target_weights(rows: MixingRows, target: VarianceTarget) -> Mi
     return replace(rows, targets=targets)
 
 
-def compute_spectral_gap(window: Sequence[MixingRows], num_clients: int) -> float:
+def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
     """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
 
     lambda_2 is the eigenvalue with the second largest modulus; the largest is the eigenvalue 1 of the constant vector.
@@ -165,7 +165,7 @@ def compute_spectral_gap(window: Sequence[MixingRows], num_clients: int) -> floa
     return float(1.0 - modulus ** (1.0 / len(window)))
 
 
-def _compute_second_eigenvalue(window: Sequence[MixingRows], num_clients: int) -> float:
+def _compute_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
     product = np.eye(num_clients)
     for step in window:
         product = step.to_dense(num_clients) @ product
@@ -174,7 +174,7 @@ def _compute_second_eigenvalue(window: Sequence[MixingRows], num_clients: int) -
     return min(1.0, float(np.abs(np.linalg.eigvals(centered)).max()))
 
 
-def _estimate_second_eigenvalue(window: Sequence[MixingRows], num_clients: int) -> float:
+def _estimate_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
     """Estimate the modulus of the second eigenvalue of a product of mixing matrices by power iteration."""
     vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
     grown, halfway = 0.0, 0.0  # Only the growth in the second half of the iterations is used.

@@ -20,11 +20,11 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
-from fedsim.strategies.shorthands.base import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import DriftCorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)
-class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
+class AmplifiedScaffoldFedAvg(DriftCorrectedFedAvg):
     """Amplified SCAFFOLD: FedAvg with periodic control variates and amplified updates (Crawshaw & Liu 2024).
 
     >>> AmplifiedScaffoldFedAvg(period=4, factor=1.5).get_correction()

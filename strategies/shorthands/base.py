@@ -12,7 +12,7 @@ from fedsim.strategies.inverse_probability import InverseProbabilities
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shorthand(Rule[InverseProbabilities]):
+class FedAvgVariant(Rule[InverseProbabilities]):
     """Base class of strategies such as FedProx and FedAdam, which average the participants' updates like FedAvg."""
 
     @property
@@ -35,7 +35,7 @@ class Shorthand(Rule[InverseProbabilities]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedOpt(Shorthand):
+class FedOpt(FedAvgVariant):
     """Base class of strategies such as FedAdam and FedYogi, which are FedAvg with a specific server optimizer.
 
     A subclass selects its optimizer through the default value of `server_optimizer`.
@@ -53,7 +53,7 @@ class FedOpt(Shorthand):
 
 
 @dataclass(frozen=True, kw_only=True)
-class CorrectedFedAvg(Shorthand):
+class DriftCorrectedFedAvg(FedAvgVariant):
     """Base class of strategies such as `scaffold`, which are FedAvg with a built-in client drift correction."""
 
     @abstractmethod

@@ -18,11 +18,11 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.strategies.corrections.feddyn import FedDyn
-from fedsim.strategies.shorthands.base import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import DriftCorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedDynFedAvg(CorrectedFedAvg):
+class FedDynFedAvg(DriftCorrectedFedAvg):
     """FedDyn: FedAvg with dynamic regularization (Acar et al. 2021).
 
     >>> FedDynFedAvg(alpha=0.5).get_correction()

@@ -22,11 +22,11 @@ from annotated_types import Ge
 
 from fedsim.core.contracts import ClientInstructions, Cohort
 from fedsim.strategies.inverse_probability import InverseProbabilities
-from fedsim.strategies.shorthands.base import Shorthand
+from fedsim.strategies.shorthands.base import FedAvgVariant
 
 
 @dataclass(frozen=True, kw_only=True)
-class FedProx(Shorthand):
+class FedProx(FedAvgVariant):
     """FedProx: FedAvg with a proximal term in the clients' objective (Li et al. 2020).
 
     >>> FedProx(proximal_mu=0.1).build_instructions(None, None).proximal_mu

@@ -20,11 +20,11 @@ from typing import Annotated, Literal
 from annotated_types import Gt, Le
 
 from fedsim.strategies.corrections.scaffnew import Scaffnew
-from fedsim.strategies.shorthands.base import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import DriftCorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScaffnewFedAvg(CorrectedFedAvg):
+class ScaffnewFedAvg(DriftCorrectedFedAvg):
     """Scaffnew: take one local step per round, and average with probability p (Mishchenko et al. 2022).
 
     >>> ScaffnewFedAvg(probability=0.2).get_correction()

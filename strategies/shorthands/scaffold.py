@@ -19,11 +19,11 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.strategies.corrections.scaffold import Scaffold
-from fedsim.strategies.shorthands.base import CorrectedFedAvg
+from fedsim.strategies.shorthands.base import DriftCorrectedFedAvg
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScaffoldFedAvg(CorrectedFedAvg):
+class ScaffoldFedAvg(DriftCorrectedFedAvg):
     """SCAFFOLD: FedAvg with control variates that correct client drift (Karimireddy et al. 2020).
 
     >>> ScaffoldFedAvg().get_correction()

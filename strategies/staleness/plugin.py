@@ -11,9 +11,9 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.plugins.errors import PluginError, wrap_user_method
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
-    check_subclass,
+    check_plugin_subclass,
     read_plugin_options,
 )
 from fedsim.plugins.reference import PluginRef
@@ -23,7 +23,9 @@ from fedsim.strategies.staleness import StalenessWeight
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function or class and return its config class for `staleness:`."""
     if isinstance(plugin_ref.target, type):
-        cls = check_subclass(extension_point, plugin_ref, StalenessWeight, "a staleness weight must define compute")
+        cls = check_plugin_subclass(
+            extension_point, plugin_ref, StalenessWeight, "a staleness weight must define compute"
+        )
         compute = wrap_user_method(cls.compute, str(plugin_ref.text))
 
         def compute_with_class(self: StalenessWeight, staleness: Ids) -> Vector:
@@ -31,7 +33,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
         return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"compute": compute_with_class})
     if not inspect.isfunction(plugin_ref.target) or not inspect.signature(plugin_ref.target).parameters:
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     first = next(iter(inspect.signature(plugin_ref.target).parameters))
     options, _ = read_plugin_options(extension_point, plugin_ref, without=(first,))
     function = wrap_user_method(plugin_ref.target, str(plugin_ref.text))

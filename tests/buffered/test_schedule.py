@@ -14,8 +14,8 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.participation.buffered import simulated_schedule
-from fedsim.participation.buffered.jobs import hash_arrivals
-from fedsim.study.plan import estimate_run
+from fedsim.participation.buffered.jobs import hash_arrival_schedule
+from fedsim.study.plan import estimate_run_resources
 
 LOGNORMAL = {"steps_per_s": {"law": "lognormal", "median": 1, "sigma": 1}, "jitter": 0.3}
 
@@ -34,7 +34,7 @@ def scenario(clients=3, *, server=None, **more):
 
 
 def steps(settings, count):
-    return list(islice(build_experiment(read(settings, {})).arrival_schedule.steps(), count))
+    return list(islice(build_experiment(read(settings, {})).update_arrival_schedule.steps(), count))
 
 
 def pairs(settings, count):
@@ -127,7 +127,7 @@ def test_saved_and_listed_schedules_reproduce_run(tmp_path, capsys):
     listed = build_experiment(
         read(settings | {"server": {"kind": "buffered", "arrivals": pairs(tmp_path / "timed.yaml", 15)}}, {})
     )
-    assert hash_arrivals(listed.arrival_schedule, 15).hexdigest() == timed.summary["schedule_hash"]
+    assert hash_arrival_schedule(listed.update_arrival_schedule, 15).hexdigest() == timed.summary["schedule_hash"]
     with pytest.raises(ScenarioError, match="rounds"):
         build_experiment(read(settings | {"server": server, "rounds": 16}, {}))
 
@@ -211,7 +211,9 @@ def test_validate_reports_settings_that_do_not_fit_the_server(settings, code, ke
 def test_plan_predicts_number_of_model_versions(tmp_path):
     settings = scenario(20, server={"buffer": 2, "concurrency": 12}, devices=LOGNORMAL, rounds=40)
     need = next(
-        need for need in estimate_run(read(settings, {}), probe_rounds=0).requirements if need.name == "model versions"
+        need
+        for need in estimate_run_resources(read(settings, {}), probe_rounds=0).requirements
+        if need.name == "model versions"
     )
     kept = max(metric(fedsim.run(settings, out=tmp_path / "run"), "model_versions")[:-1])
     assert need.nbytes == 4 * (kept + 1) <= 4 * 13

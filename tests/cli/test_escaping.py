@@ -16,9 +16,9 @@ import fedsim
 from fedsim.analysis.comparison_files import write_comparison_files
 from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
-from fedsim.metrics.csv_text import escape_formula
+from fedsim.metrics.csv_text import escape_spreadsheet_formula
 from fedsim.store.database import Store
-from fedsim.system.terminal import EscapingStream, unescaped_output
+from fedsim.system.terminal import ControlCharacterEscapingStream, allowing_control_characters
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -56,7 +56,7 @@ def test_run_with_an_invalid_timestamp_is_listed(
 @pytest.mark.parametrize("first", ["=", "+", "-", "@", "\t", "\r"])
 def test_export_escapes_formulas_and_keeps_numbers(tmp_path: Path, first: str) -> None:
     kept = f"'{first}cmd".replace("\r", " ")
-    assert escape_formula(f"{first}cmd") == kept
+    assert escape_spreadsheet_formula(f"{first}cmd") == kept
     out = tmp_path / "out.csv"
     assert main(["export", "a", "--out", str(out), "--store", create_database(tmp_path, f"{first}cmd")]) == 0
     row = pd.read_csv(out).iloc[0]
@@ -139,8 +139,8 @@ def test_control_characters_are_escaped_on_an_ascii_terminal(command: str, tmp_p
 
 
 def test_output_of_user_code_keeps_its_colors(capsys: pytest.CaptureFixture[str]) -> None:
-    with redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))):
+    with redirect_stdout(cast(TextIO, ControlCharacterEscapingStream(sys.stdout))):
         sys.stdout.write("\x1b[92mours\n")
-        with unescaped_output():
+        with allowing_control_characters():
             sys.stdout.write("\x1b[92mtheirs\n")
     assert capsys.readouterr().out == "\\x1b[92mours\n\x1b[92mtheirs\n"

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.phase.cells import PhaseCell, UpdateErrors, find_border_cells
+from fedsim.analysis.phase.cells import PhaseDiagramCell, UpdateBiasAndVariance, find_cells_where_winner_changes
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.analysis.phase.picture import render_phase_map
 from fedsim.cli import main
@@ -74,7 +74,9 @@ def test_border_trials_confirm_the_predicted_winners(phase_map: PhaseMap) -> Non
         (ONE, ZERO),
         (ZERO, ONE),
     ]
-    assert phase_map.confirmed_by_distance.confirmed == phase_map.confirmed_by_distance.trials == 4
+    assert (
+        phase_map.predictions_confirmed_by_distance.confirmed == phase_map.predictions_confirmed_by_distance.trials == 4
+    )
     assert pd.read_csv(phase_map.folder / "borders.csv")["confirmed"].all()
 
 
@@ -96,11 +98,16 @@ def test_repeated_phase_map_reuses_finished_runs(phase_map: PhaseMap, capsys: py
     assert again.table.equals(phase_map.table)
 
 
-def cell(column: int, row: int, **errors: list[float]) -> PhaseCell:
+def cell(column: int, row: int, **errors: list[float]) -> PhaseDiagramCell:
     """Return a grid cell in which each strategy has the given error for each seed."""
     zero = np.zeros(3)
-    return PhaseCell(
-        column, row, column, row, {name: UpdateErrors(np.array(value), zero) for name, value in errors.items()}, 1
+    return PhaseDiagramCell(
+        column,
+        row,
+        column,
+        row,
+        {name: UpdateBiasAndVariance(np.array(value), zero) for name, value in errors.items()},
+        1,
     )
 
 
@@ -111,14 +118,17 @@ def test_winner_needs_a_significant_difference() -> None:
 
 
 def test_bias_matters_more_when_more_updates_are_averaged() -> None:
-    errors = {"biased": UpdateErrors(np.full(2, 0.1), np.zeros(2)), "noisy": UpdateErrors(np.zeros(2), np.ones(2))}
-    assert [PhaseCell(0, 0, 0, 0, errors, updates).winner for updates in (1, 100)] == ["biased", "noisy"]
+    errors = {
+        "biased": UpdateBiasAndVariance(np.full(2, 0.1), np.zeros(2)),
+        "noisy": UpdateBiasAndVariance(np.zeros(2), np.ones(2)),
+    }
+    assert [PhaseDiagramCell(0, 0, 0, 0, errors, updates).winner for updates in (1, 100)] == ["biased", "noisy"]
 
 
 def test_border_cells_skip_cells_without_a_winner() -> None:
     a, b, none = ({"a": [x, x, x], "b": [y, y, y]} for x, y in ((1.0, 2.0), (2.0, 1.0), (1.0, 1.0)))
     row = [cell(0, 0, **a), cell(1, 0, **none), cell(2, 0, **b), cell(3, 0, **b)]
-    assert [(one.column, winner, other) for one, winner, other in find_border_cells(row)] == [
+    assert [(one.column, winner, other) for one, winner, other in find_cells_where_winner_changes(row)] == [
         (0, "a", "b"),
         (2, "b", "a"),
     ]

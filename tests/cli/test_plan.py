@@ -8,7 +8,7 @@ from fedsim.cli import main
 from fedsim.core import CapacityError
 from fedsim.scenario import load
 from fedsim.study import plan as planning
-from fedsim.study.plan import estimate_run
+from fedsim.study.plan import estimate_run_resources
 
 BASE = """
 rounds: 200
@@ -55,7 +55,7 @@ def test_plan_leaves_no_files(scenario: Path) -> None:
 
 
 def test_cohort_sizes_follow_the_participation_process(scenario: Path) -> None:
-    found = estimate_run(load(scenario), probe_rounds=0).cohorts
+    found = estimate_run_resources(load(scenario), probe_rounds=0).cohorts
     assert found.expected == 2.0
     assert found.empty_probability == pytest.approx(1 / 16)
     assert found.is_exact
@@ -64,12 +64,12 @@ def test_cohort_sizes_follow_the_participation_process(scenario: Path) -> None:
 
 def test_cohort_sizes_of_a_fixed_schedule_are_counted(scenario: Path) -> None:
     loaded = load(scenario, ["participation={kind: schedule, cohorts: [[0, 1, 2], [], [3], []]}"])
-    found = estimate_run(loaded, probe_rounds=0).cohorts
+    found = estimate_run_resources(loaded, probe_rounds=0).cohorts
     assert (found.expected, found.empty_probability, found.is_exact) == (1.0, 0.5, False)
 
 
 def test_memory_is_itemized_by_use(scenario: Path) -> None:
-    found = estimate_run(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
+    found = estimate_run_resources(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
     needs = {need.name: need for need in found.requirements}
     assert needs["server state"].nbytes == 2 * 8 + 4  # H in float64, and one flag per client
     assert needs["stored client state"].nbytes == 4 * 2 * 4  # four clients, two float32
@@ -79,7 +79,9 @@ def test_memory_is_itemized_by_use(scenario: Path) -> None:
 
 
 def test_stored_updates_on_disk_count_as_disk_space(scenario: Path) -> None:
-    ram, disk = (estimate_run(load(scenario, [f"memory.tier={tier}"]), probe_rounds=0) for tier in ("ram", "disk"))
+    ram, disk = (
+        estimate_run_resources(load(scenario, [f"memory.tier={tier}"]), probe_rounds=0) for tier in ("ram", "disk")
+    )
     assert (
         ram.get_required_bytes("ram") - disk.get_required_bytes("ram")
         == disk.get_required_bytes("disk") - ram.get_required_bytes("disk")
@@ -88,7 +90,7 @@ def test_stored_updates_on_disk_count_as_disk_space(scenario: Path) -> None:
 
 
 def test_trial_rounds_estimate_the_total_time(scenario: Path) -> None:
-    found = estimate_run(load(scenario), probe_rounds=4)
+    found = estimate_run_resources(load(scenario), probe_rounds=4)
     assert found.timings is not None
     assert found.total_s is not None
     assert found.timings.rounds == 4

@@ -18,7 +18,7 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
-from fedsim.study.sweep import GridPoint, Sweep, sweep
+from fedsim.study.sweep import Sweep, SweepRun, sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers, study_workers
 
@@ -76,7 +76,7 @@ def test_sweep_run_equals_the_same_run_on_its_own(swept: tuple[Path, int], tmp_p
 
 def test_swept_rounds_and_completed_rounds_have_separate_columns() -> None:
     ended = RunResult(Path("a"), "stopped", {"rounds": 13})
-    table = Sweep(Path(), (GridPoint({"rounds": 100}, from_dict(NOISY), Path("a"), ended),)).table
+    table = Sweep(Path(), (SweepRun({"rounds": 100}, from_dict(NOISY), Path("a"), ended),)).table
     assert table[["rounds", "rounds_done"]].values.tolist() == [[100, 13]]
 
 
@@ -101,7 +101,7 @@ def test_repeated_sweep_retries_only_failed_runs_and_averages_seeds(
 
 @pytest.mark.usefixtures("quick_studies")
 def test_sweep_with_new_values_reuses_matching_runs(swept: tuple[Path, int], file: Path) -> None:
-    reported: list[GridPoint] = []
+    reported: list[SweepRun] = []
     scenario = {**NOISY, "sweep": {"strategy.name": ["mifa", "fedau"], "strategy.server_lr": [0.5], "seed": [1]}}
     sweep(scenario, out=swept[0], on_result=reported.append)
     assert {p.settings_text.split(",")[0]: p.outcome.was_reused for p in reported if p.outcome} == {
@@ -112,7 +112,7 @@ def test_sweep_with_new_values_reuses_matching_runs(swept: tuple[Path, int], fil
 
 @pytest.mark.slow
 def test_killed_worker_fails_only_its_own_run(tmp_path: Path) -> None:
-    def kill(point: GridPoint) -> None:
+    def kill(point: SweepRun) -> None:
         if point.values["rounds"] == 3:
             kill_study_workers()
 
@@ -127,7 +127,7 @@ def test_killed_worker_fails_only_its_own_run(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_interrupt_stops_the_workers_and_writes_the_table(tmp_path: Path) -> None:
-    def interrupt(point: GridPoint) -> None:
+    def interrupt(point: SweepRun) -> None:
         os.kill(os.getpid(), signal.SIGINT)
 
     scenario = {**NOISY, "sweep": {"rounds": [3, 10_000_000]}}
@@ -158,7 +158,7 @@ def test_interrupt_saves_runs_that_have_their_own_hosts(kind: str, tmp_path: Pat
 
 @pytest.mark.usefixtures("quick_studies")
 def test_deferred_signal_lets_the_sweep_finish_first(tmp_path: Path) -> None:
-    def interrupt(point: GridPoint) -> None:
+    def interrupt(point: SweepRun) -> None:
         if point.values["rounds"] == 3:
             os.kill(os.getpid(), signal.SIGINT)
 

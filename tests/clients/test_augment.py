@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.clients.augment import RoundAugmenter
+from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
@@ -29,7 +29,7 @@ def numbered(many: int) -> torch.Tensor:
 
 def applied(names: tuple[str, ...], many: int = 4000, round: int = 1) -> torch.Tensor:
     positions = np.arange(many)[None, None]
-    return RoundAugmenter(names, 7, round).apply(numbered(many), np.array([3]), 0, positions)[0, 0, :, 0]
+    return TrainingImageAugmenter(names, 7, round).apply(numbered(many), np.array([3]), 0, positions)[0, 0, :, 0]
 
 
 def test_crop_draws_all_81_offsets_uniformly_and_pads_with_black() -> None:
@@ -58,7 +58,9 @@ def test_half_of_the_images_are_mirrored_left_to_right() -> None:
 def test_augmentation_depends_on_round_step_client_and_position() -> None:
     def middles(round: int = 1, client: int = 3, first: int = 0, shift: int = 0) -> list[float]:
         positions = np.arange(shift, shift + 50)[None, None]
-        out = RoundAugmenter(("crop", "flip"), 7, round).apply(numbered(50), np.array([client]), first, positions)
+        out = TrainingImageAugmenter(("crop", "flip"), 7, round).apply(
+            numbered(50), np.array([client]), first, positions
+        )
         return [float(value) for value in out[0, 0, :, 0, 6, 6]]
 
     assert middles() == middles()
@@ -70,7 +72,9 @@ def test_augmentation_depends_on_round_step_client_and_position() -> None:
 @pytest.mark.parametrize(("name", "border"), [("crop", -2.0), ("crop_mean", 0.0)])
 def test_crop_pads_with_black_or_the_mean_color(name: str, border: float) -> None:
     black = torch.full((1, 1, 1), -2.0)
-    found = RoundAugmenter((name,), 7, 1).apply(numbered(20), np.array([3]), 0, np.arange(20)[None, None], black)
+    found = TrainingImageAugmenter((name,), 7, 1).apply(
+        numbered(20), np.array([3]), 0, np.arange(20)[None, None], black
+    )
     assert found[found < 1].unique().tolist() == [border]
 
 

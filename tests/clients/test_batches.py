@@ -26,7 +26,7 @@ def seen(batches: Batches, place: int) -> list[list[int]]:
     """Return the batches of one client, without the padding."""
     return [
         batches.positions[place, k, :size].tolist()
-        for k, size in enumerate(batches.batch_sizes.get_client_sizes(place))
+        for k, size in enumerate(batches.batch_sizes.get_client_batch_sizes(place))
     ]
 
 

@@ -197,7 +197,9 @@ def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, d
     module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
     shape = channels, 8, 8
     assert (
-        (trace_layer_chain(module, shape) is not None) == convolution.find_speedups(module, shape).channels_last == safe
+        (trace_layer_chain(module, shape) is not None)
+        == convolution.find_convolution_speedups(module, shape).channels_last
+        == safe
     )
 
 
@@ -207,7 +209,7 @@ def test_functional_calls_that_crash_pytorch_avoid_channels_last(stride):
         def forward(self, x):
             return nn.functional.conv2d(x, self.weight, stride=stride).flatten(1)
 
-    assert convolution.find_speedups(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
+    assert convolution.find_convolution_speedups(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
 
 
 @pytest.mark.full

@@ -15,10 +15,10 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, deserialize_state, serialize_state
 from fedsim.clients.custom.work import UserClassTrainingFactory
-from fedsim.clients.delivery import DeliveryResult, ValidatingTrainer
+from fedsim.clients.delivery import ClientTrainingOutcome, UpdateValidatingTrainer
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.training_method import LocalTrainingResult, TrainingMethod
@@ -76,10 +76,10 @@ def trainer(made: Any, work: LocalTrainingConfig = WORK, model: Model = Linear()
     )
 
 
-def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], DeliveryResult]:
+def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], ClientTrainingOutcome]:
     custom, lanes = trainer(made), []
-    done = ValidatingTrainer(
-        custom, None, custom.create_initial_model(), clients, 1, custom_inputs=CustomWorkInputs({})
+    done = UpdateValidatingTrainer(
+        custom, None, custom.create_initial_model(), clients, 1, custom_inputs=CustomTrainingInputs({})
     ).run(lanes.append)
     return lanes, done
 
@@ -102,7 +102,7 @@ def test_custom_training_is_independent_of_other_clients_and_restores_generators
     assert deserialize_state(alone.states[0]) == deserialize_state(together[3])
     assert deserialize_state(together[2])["draws"] != deserialize_state(together[3])["draws"]
     (again,) = custom.train_lanes(
-        custom.create_initial_model(), np.array([3]), 2, custom_inputs=CustomWorkInputs(together)
+        custom.create_initial_model(), np.array([3]), 2, custom_inputs=CustomTrainingInputs(together)
     )
     assert deserialize_state(again.states[0])["times"] == 2
     assert deserialize_state(together[3])["times"] == 1
@@ -369,7 +369,7 @@ def test_returning_no_state_clears_the_previous_state() -> None:
             custom.create_initial_model(),
             np.array([3]),
             round,
-            custom_inputs=CustomWorkInputs(states.begin_round(round)),
+            custom_inputs=CustomTrainingInputs(states.begin_round(round)),
         )
         states.write(lane.clients, lane.states or ())
         had += [one["had"] for one in lane.metrics or ()]

@@ -13,9 +13,9 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.kernels import LaneResult, sequential, vmap
-from fedsim.clients.kernels.data_loading import CpuExampleSource, DeviceResidentSource
+from fedsim.clients.kernels.data_loading import CpuExampleSource, OnDeviceExampleSource
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.vmap import VmapStepper
+from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import CapacityError, LocalTrainingConfig, ScenarioError
 from fedsim.models import Model
@@ -96,7 +96,7 @@ def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
     model, shape = MODELS[name]
     data, work = ragged(shape), LocalTrainingConfig(batch_size=4, lr=0.1, lane=7, **EVERYTHING)
     trainer = Trainer(model, work, data, seed=7)
-    stepper = VmapStepper(build_model(model, shape, 4), CrossEntropy())
+    stepper = VmapTrainingStepper(build_model(model, shape, 4), CrossEntropy())
     by_vmap = LaneKernel(stepper, trainer.layout, data, work, 7, torch.device("cpu"))
     assert_close(collect(trainer, EVERYONE), by_vmap.train(trainer.create_initial_model(), EVERYONE, 2))
 
@@ -274,7 +274,7 @@ def test_both_example_sources_give_the_same_examples(divisor: float) -> None:
         data = replace(data, x=np.arange(data.x.size, dtype=np.uint8).reshape(data.x.shape), divisor=divisor)
     positions = np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
-    x, y = DeviceResidentSource(data, device).gather_examples(np.array([0, 5]), positions)
+    x, y = OnDeviceExampleSource(data, device).gather_examples(np.array([0, 5]), positions)
     wanted_x, wanted_y = CpuExampleSource(data, device).gather_examples(np.array([0, 5]), positions)
     assert torch.equal(x, wanted_x)
     assert torch.equal(y, wanted_y)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.vmap import VmapStepper
+from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, TargetSpec
 from fedsim.data import Partitioned
@@ -76,7 +76,7 @@ def test_the_stack_kernel_equals_the_vmap_kernel(name: str) -> None:
     loss, data = TASKS[name]
     stack = trained(name, MODELS["mlp"], 7)
     module = build_model(MODELS["mlp"], SHAPE, loss.count_output_units(TargetSpec.from_data(data)))
-    by_vmap = LaneKernel(VmapStepper(module, loss), stack.layout, data, stack.work, 7, torch.device("cpu"))
+    by_vmap = LaneKernel(VmapTrainingStepper(module, loss), stack.layout, data, stack.work, 7, torch.device("cpu"))
     assert_close(collect(stack, EVERYONE), by_vmap.train(stack.create_initial_model(), EVERYONE, 2))
 
 

@@ -71,7 +71,7 @@ def train_with_torch_optim(
     optimizer = TORCH_OPTIMIZERS[work.optimizer](module.parameters(), lr=work.lr, **taken)
     batches = draw_batches(work, 7, round, np.array([client]), data.num_examples[[client]])
     for number, positions in enumerate(batches.positions[0], 1):
-        positions = positions[: batches.batch_sizes.get_client_sizes(0)[number - 1]]
+        positions = positions[: batches.batch_sizes.get_client_batch_sizes(0)[number - 1]]
         examples = data.rows(np.array([client]), positions[None])
         optimizer.param_groups[0]["lr"] = work.get_lr(round, number)
         optimizer.zero_grad()

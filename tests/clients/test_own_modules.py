@@ -17,7 +17,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.models.config import CustomModel
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build_model, flatten_module
+from fedsim.models.modules.building import build_model, flatten_module_to_vector
 from tests.clients.fakes import COUNTS, collect, ragged
 from tests.models.own import Layers, LowRank, Normalised
 from tests.models.test_sequences import rows_of_tokens
@@ -174,7 +174,9 @@ def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalTrainingConfig)
 
 def test_the_module_check_does_not_change_the_module() -> None:
     model = Normalised()
-    assert np.array_equal(trainer(model).create_initial_model(), flatten_module(build_model(model, (6,), 4, 7)))
+    assert np.array_equal(
+        trainer(model).create_initial_model(), flatten_module_to_vector(build_model(model, (6,), 4, 7))
+    )
 
 
 def test_draws_are_keyed_by_round_and_client_and_leave_the_global_generators_alone() -> None:
@@ -385,7 +387,7 @@ def test_an_unused_parameter_does_not_change() -> None:
 
 
 def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
-    from fedsim.clients.delivery import ValidatingTrainer
+    from fedsim.clients.delivery import UpdateValidatingTrainer
 
     class Poisoned(nn.Linear):
         def __init__(self, features: int, classes: int) -> None:
@@ -397,7 +399,7 @@ def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
             return super().forward(x)
 
     made = trainer(Written(make=Poisoned))
-    done = ValidatingTrainer(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
+    done = UpdateValidatingTrainer(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
     (failure,) = done.failures
     assert failure.kind == "non-finite"
     assert all(part in failure.text for part in ("1 of 31", "mean", "index 1"))

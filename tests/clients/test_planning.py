@@ -11,7 +11,7 @@ from fedsim.clients.kernels.selection import (
     MAX_LANE_SIZE,
     KernelChoice,
     choose_kernel,
-    count_fitting_items,
+    count_clients_fitting_in_memory,
     measure_saved_activation_bytes,
 )
 from fedsim.clients.training import Trainer
@@ -81,7 +81,11 @@ def test_saved_activations_are_counted_once_and_without_parameters() -> None:
 
 
 def test_the_lane_size_is_between_one_and_the_maximum() -> None:
-    assert (count_fitting_items(10, 100), count_fitting_items(100, 30), count_fitting_items(1 << 60, 1)) == (
+    assert (
+        count_clients_fitting_in_memory(10, 100),
+        count_clients_fitting_in_memory(100, 30),
+        count_clients_fitting_in_memory(1 << 60, 1),
+    ) == (
         1,
         3,
         MAX_LANE_SIZE,
@@ -100,7 +104,7 @@ def test_the_choice_is_reported_in_one_line() -> None:
 def test_the_predicted_cost_equals_the_processed_examples(work: LocalTrainingConfig) -> None:
     trainer = Trainer(Linear(), work, ragged((6,)), seed=1)
     everyone = np.arange(len(COUNTS))
-    assert trainer.predict_client_costs(everyone).tolist() == collect(trainer, everyone).examples.tolist()
+    assert trainer.predict_examples_per_client(everyone).tolist() == collect(trainer, everyone).examples.tolist()
 
 
 def test_lanes_follow_the_order_of_the_clients() -> None:

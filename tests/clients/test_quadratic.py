@@ -55,7 +55,9 @@ def test_an_epoch_is_one_step(amount: dict[str, int], steps: int) -> None:
     data = quadratic()
     assert train(data, [4.0], **amount).steps.tolist() == [steps] * 3
     assert (
-        Trainer(Point(init=(4.0,)), LocalTrainingConfig(**amount), data, seed=1).predict_client_costs(EVERYONE).tolist()
+        Trainer(Point(init=(4.0,)), LocalTrainingConfig(**amount), data, seed=1)
+        .predict_examples_per_client(EVERYONE)
+        .tolist()
         == [steps] * 3
     )
 

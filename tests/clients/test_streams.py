@@ -166,7 +166,7 @@ def test_the_joined_softmax_equals_separate_softmaxes(broad: int, sizes: tuple[i
     assert vector is not None, "the SIMD width of this processor is detected"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
-    together = softmaxes.log_softmax(front, softmaxes.find_simd_remainder(lanes, broad, vector), vector)
+    together = softmaxes.log_softmax(front, softmaxes.find_examples_outside_simd_vectors(lanes, broad, vector), vector)
     alone = [torch.log_softmax(part.contiguous(), dim=0) for part in torch.split(front, list(sizes), dim=1)]
     assert torch.equal(together, torch.cat(alone, dim=1))
 

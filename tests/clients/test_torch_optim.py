@@ -17,8 +17,8 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels.stacked_mlp import MlpStepper
-from fedsim.clients.kernels.vmap import VmapStepper
+from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.models.modules.building import build_model
@@ -228,7 +228,7 @@ def plain_loop(model: Written, work: LocalTrainingConfig, client: int) -> np.nda
     optimizer = getattr(torch.optim, kind)(weights, lr=work.lr, weight_decay=work.weight_decay, **options)
     ids = np.array([client])
     batches = draw_batches(work, SEED, ROUND, ids, COUNTS[ids])
-    for step, size in enumerate(batches.batch_sizes.get_client_sizes(0)):
+    for step, size in enumerate(batches.batch_sizes.get_client_batch_sizes(0)):
         rows = DATA.rows(ids, batches.positions[:, step, :size])
         optimizer.zero_grad()
         functional.cross_entropy(module(torch.tensor(rows.x[0])), torch.tensor(rows.y[0])).backward()  # type: ignore[no-untyped-call]
@@ -316,7 +316,7 @@ def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct)
     assert np.array_equal(together[-1], alone[0])
 
 
-@pytest.mark.parametrize(("stepper", "construct"), [(MlpStepper, relu_layer), (VmapStepper, Block)])
+@pytest.mark.parametrize(("stepper", "construct"), [(MlpTrainingStepper, relu_layer), (VmapTrainingStepper, Block)])
 @pytest.mark.parametrize("fault", ["wrong", "raises"])
 def test_a_faulty_kernel_is_replaced_before_training(
     stepper: Any, construct: Construct, fault: str, monkeypatch: pytest.MonkeyPatch

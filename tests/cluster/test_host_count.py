@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.backends.ray import autoscaler, cluster
 from fedsim.backends.ray.autoscaler import AutoscalerStatus
-from fedsim.backends.ray.cluster import count_hosts
+from fedsim.backends.ray.cluster import choose_number_of_hosts
 from fedsim.core import CapacityError
 from fedsim.scenario import HostGroup
 
@@ -65,21 +65,21 @@ def test_the_scarcest_resource_limits_the_hosts_on_a_fixed_cluster(
     total: Any, gpus: float, resources: Any, expected: int, ray: MockCluster
 ) -> None:
     ray.resources(total)
-    assert count_hosts("auto", 8, gpus, resources, capacity_timeout_s=1.0, notice=pytest.fail) == expected
+    assert choose_number_of_hosts("auto", 8, gpus, resources, capacity_timeout_s=1.0, notice=pytest.fail) == expected
     assert ray.requests == []
 
 
 def test_the_resources_of_host_classes_are_not_available_to_other_hosts(ray: MockCluster) -> None:
     ray.resources({"CPU": 6.0, "phones": 4.0})
     phones = HostGroup(nodes=(0, 1, 2), hosts=2, resources={"phones": 1.0})
-    hosts = partial(count_hosts, "auto", classes=[phones], capacity_timeout_s=0.0, notice=pytest.fail)
+    hosts = partial(choose_number_of_hosts, "auto", classes=[phones], capacity_timeout_s=0.0, notice=pytest.fail)
     assert (hosts(8, 0.0, {}), hosts(8, 0.0, {"phones": 1.0}), hosts(0, 0.0, {})) == (4, 2, 0)
 
 
 def test_missing_resource_is_requested_then_reported_and_withdrawn(ray: MockCluster) -> None:
     ray.resources({"CPU": 4.0})
     with pytest.raises(CapacityError, match=r"0\.5 GPU.*engine\.capacity_timeout_s") as error:
-        count_hosts("auto", 4, 0.5, {}, capacity_timeout_s=0.0, notice=pytest.fail)
+        choose_number_of_hosts("auto", 4, 0.5, {}, capacity_timeout_s=0.0, notice=pytest.fail)
     assert error.value.exit_code == 4
     assert ray.requests == [[{"CPU": 1.0, "GPU": 0.5}] * 4, "withdrawn"]
 
@@ -90,7 +90,10 @@ def test_without_an_autoscaler_the_wait_ends_with_the_first_machine(
     notices: list[str] = []
     ray.resources({}, {}, {"CPU": 0.0}, {"CPU": 2.0}, {"CPU": 4.0})
     monkeypatch.setattr(cluster, "WAIT_NOTICE_S", 0.0)
-    assert count_hosts("auto", 4, 0.0, {}, capacity_timeout_s=60.0, notice=lambda _, kind: notices.append(kind)) == 2
+    assert (
+        choose_number_of_hosts("auto", 4, 0.0, {}, capacity_timeout_s=60.0, notice=lambda _, kind: notices.append(kind))
+        == 2
+    )
     assert notices == ["waiting"] * 2
 
 
@@ -98,18 +101,18 @@ def test_without_an_autoscaler_the_wait_ends_with_the_first_machine(
 def test_with_an_autoscaler_the_wait_ends_when_it_stops_launching(at_start: float, ray: MockCluster) -> None:
     ray.resources(*[{"CPU": at_start}] * 3, *[{"CPU": 2.0}] * 3, {"CPU": 3.0})
     ray.launching(False, False, *[True] * 6, False)
-    assert count_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=None) == 3
+    assert choose_number_of_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=None) == 3
     assert ray.requests == [[{"CPU": 1.0, "GPU": 0.0}] * 8, "withdrawn"]
 
 
 def test_machines_that_never_arrive_delay_the_start_only_until_the_time_limit(ray: MockCluster) -> None:
     ray.resources({"CPU": 2.0})
     ray.launching(True)
-    assert count_hosts("auto", 8, 0.0, {}, capacity_timeout_s=0.01, notice=None) == 2
+    assert choose_number_of_hosts("auto", 8, 0.0, {}, capacity_timeout_s=0.01, notice=None) == 2
 
 
 def test_an_autoscaler_that_has_stopped_is_not_waited_for(ray: MockCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ray.resources({"CPU": 2.0})
     monkeypatch.setattr(autoscaler, "read_autoscaler_status", lambda: AutoscalerStatus(1, launching=True))
     monkeypatch.setattr(autoscaler, "STATUS_TIMEOUT_S", 0.01)
-    assert count_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=pytest.fail) == 2
+    assert choose_number_of_hosts("auto", 8, 0.0, {}, capacity_timeout_s=60.0, notice=pytest.fail) == 2

@@ -19,7 +19,7 @@ from fedsim.core import CapacityError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run import capacity
 from fedsim.scenario import from_dict
-from fedsim.study.plan import estimate_run
+from fedsim.study.plan import estimate_run_resources
 from fedsim.system import portable
 
 GB = 10**9
@@ -109,7 +109,7 @@ def test_ray_uses_the_first_temporary_folder_that_fits(tmp_path: Path, monkeypat
         ]:
             monkeypatch.setenv("RAY_TMPDIR", str(ray_tmpdir))
             monkeypatch.setenv("TMPDIR", str(tmpdir))
-            assert session.choose_temporary_root() == expected
+            assert session.choose_ray_temp_folder() == expected
 
 
 @pytest.mark.ray
@@ -148,18 +148,18 @@ def test_a_cluster_run_is_not_rejected_for_the_ram_of_the_driver(
         Path("s.yaml").write_text(json.dumps(on_cluster))
         assert main(["run", "s.yaml", "-q"]) == 5  # the run gets as far as the missing cluster
     assert main(["run", "s.yaml", "-q", "--set", "engine={kind: ray}"]) == 4
-    assert estimate_run(from_dict(on_cluster), probe_rounds=0).get_required_bytes(capacity.CLUSTER_RAM) == 160
+    assert estimate_run_resources(from_dict(on_cluster), probe_rounds=0).get_required_bytes(capacity.CLUSTER_RAM) == 160
 
 
 def test_each_machine_is_checked_for_its_own_share(tmp_path: Path) -> None:
     experiment = build_experiment(from_dict(SCENARIO | {"engine": {"kind": "ray", "nodes": 4, "address": "auto"}}))
-    need = capacity.check_local_capacity(experiment, tmp_path)
+    need = capacity.check_local_memory_capacity(experiment, tmp_path)
     assert need is not None
-    capacity.check_cluster_capacity(
+    capacity.check_cluster_ram_capacity(
         experiment, need, [ClusterMachine("one", 100, [0, 1]), ClusterMachine("two", 100, [2, 3])]
     )
     with pytest.raises(CapacityError, match=r"machine two \(6 clients") as error:
-        capacity.check_cluster_capacity(
+        capacity.check_cluster_ram_capacity(
             experiment, need, [ClusterMachine("one", 100, [0]), ClusterMachine("two", 100, [1, 2, 3])]
         )
     assert error.value.exit_code == 4

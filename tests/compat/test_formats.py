@@ -105,7 +105,7 @@ def test_a_newer_store_schedule_or_spool_is_rejected(unpack: Unpack, capsys: pyt
     content = spool.read_bytes().replace(b'"spool":1', b'"spool":99')
     spool.write_bytes(content)
     with pytest.raises(NewerFormatError):
-        Spool(spool).deliver(lambda events: None)
+        Spool(spool).deliver_buffered_events(lambda events: None)
     assert spool.read_bytes() == content
 
 

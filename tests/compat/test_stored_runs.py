@@ -91,7 +91,7 @@ def test_the_store_and_the_spool_open(release: str, unpack: Unpack) -> None:
     assert frame["value"].tolist()[1:] == read_rounds_csv("runs/exact")["distance"].dropna().tolist()
     assert set(stored_names(release)) <= set(fedsim.load("runs")["name"])
     events: list[object] = []
-    assert Spool("spool.jsonl").deliver(events.extend) == 1
+    assert Spool("spool.jsonl").deliver_buffered_events(events.extend) == 1
     assert vars(events[0])["values"] == {"train_loss": 0.5}
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.clients.kernels.data_loading import CpuExampleSource, DeviceResidentSource
+from fedsim.clients.kernels.data_loading import CpuExampleSource, OnDeviceExampleSource
 from fedsim.core import ScenarioError
 from fedsim.data import Partitioned
 from fedsim.data.digits import Digits
@@ -64,7 +64,7 @@ def test_normalization_on_the_device_equals_that_in_numpy() -> None:
     clients, positions = np.array([0, 3]), np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
     ours, theirs = (
-        DeviceResidentSource(data, device).gather_examples(clients, positions),
+        OnDeviceExampleSource(data, device).gather_examples(clients, positions),
         CpuExampleSource(data, device).gather_examples(clients, positions),
     )
     assert torch.equal(ours[0], theirs[0])

@@ -16,7 +16,7 @@ from fedsim.data.partitions.config import PoolPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.partitions.label_shares import LabelShares, divide_by_shares
+from fedsim.data.partitions.label_shares import LabelShares, assign_examples_by_label_shares
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.partitions.two_tier import TwoTier
@@ -68,7 +68,7 @@ def test_label_shares_and_probabilities_equal_the_reference_code() -> None:
 
 
 def test_a_label_with_zero_shares_is_divided_evenly() -> None:
-    owners = divide_by_shares(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
+    owners = assign_examples_by_label_shares(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
     assert owners.tolist() == [0, 0, 1, 1]
 
 

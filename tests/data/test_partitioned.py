@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from fedsim.core import ScenarioError
 from fedsim.data import get_catalog
 from fedsim.data.digits import Digits
-from fedsim.data.partitioned import build_partitioned, hold_out_stratified, hold_out_within_clients
+from fedsim.data.partitioned import build_partitioned_dataset, hold_out_stratified, select_train_indices_per_client
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.shards import Shards
 
@@ -38,7 +38,7 @@ def test_configs_load_neither_a_framework_nor_a_plotting_library() -> None:
 
 def test_rows_are_the_clients_own_examples_in_order() -> None:
     x = np.arange(6, dtype=np.float32)[:, None]
-    data = build_partitioned(
+    data = build_partitioned_dataset(
         x, np.array([0, 1, 0, 1, 0, 1]), np.array([1, 0, 1, 0, 0, 1]), 2, 2, test=(x[:1], np.array([0]))
     )
     rows = data.rows(np.array([1, 0]), np.array([[0, 2], [1, 1]]))
@@ -50,7 +50,9 @@ def test_rows_are_the_clients_own_examples_in_order() -> None:
 
 def test_a_position_past_the_end_gives_the_clients_last_example() -> None:
     x = np.arange(4, dtype=np.float32)[:, None]
-    data = build_partitioned(x, np.zeros(4, np.int64), np.array([0, 0, 1, 1]), 2, 1, test=(x[:1], np.array([0])))
+    data = build_partitioned_dataset(
+        x, np.zeros(4, np.int64), np.array([0, 0, 1, 1]), 2, 1, test=(x[:1], np.array([0]))
+    )
     assert data.rows(np.array([0, 1]), np.array([[7], [7]])).x[..., 0].tolist() == [[1], [3]]
 
 
@@ -143,8 +145,8 @@ def test_every_client_keeps_a_training_example(owners: np.ndarray, fraction: flo
     expected = np.floor(counts * fraction + 1e-9)
     if not expected.any():
         with pytest.raises(ScenarioError, match=r"x_test.*y_test"):
-            hold_out_within_clients(owners, fraction, seed=1)
+            select_train_indices_per_client(owners, fraction, seed=1)
         return
-    kept = np.bincount(owners[hold_out_within_clients(owners, fraction, seed=1)], minlength=len(counts))
+    kept = np.bincount(owners[select_train_indices_per_client(owners, fraction, seed=1)], minlength=len(counts))
     np.testing.assert_array_equal(counts - kept, expected)
     assert kept.min() >= 1

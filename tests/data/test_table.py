@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError, TargetSpec
-from fedsim.data.reading.targets import convert_to_regression
+from fedsim.data.reading.targets import convert_labels_to_regression_targets
 from fedsim.data.table import Table
 
 ROWS = pd.DataFrame(
@@ -77,7 +77,7 @@ def test_text_labels_are_numbered_in_sorted_order(folder: str) -> None:
     data = Table(path="t.csv", label="kind", clients=4).load(1, folder)
     assert data.y[:4].tolist() == [1, 0, 2, 0]
     with pytest.raises(ScenarioError, match=r"task.loss: .* text"):
-        convert_to_regression(data)
+        convert_labels_to_regression_targets(data)
 
 
 def test_a_client_column_assigns_the_rows(folder: str) -> None:

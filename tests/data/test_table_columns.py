@@ -14,9 +14,9 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
-from fedsim.data.reading.targets import interpret_targets
+from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario import from_dict
@@ -201,10 +201,13 @@ def test_a_run_warns_about_one_hot_arrays() -> None:
 
 def test_token_targets_that_are_padded_with_the_ignore_index_stay_numbers_in_a_run_of_an_old_release() -> None:
     y = np.array([[1, 2, -100], [3, -100, -100]])
-    with accepting_stored_input():
-        assert (interpret_targets("data", y, None).num_classes, interpret_targets("data", y, None).masked) == (4, True)
-    with accepting_stored_input(old_release=True):
-        assert interpret_targets("data", y, None).num_classes == 0
+    with loading_saved_scenario():
+        assert (
+            convert_targets_to_classes_or_floats("data", y, None).num_classes,
+            convert_targets_to_classes_or_floats("data", y, None).masked,
+        ) == (4, True)
+    with loading_saved_scenario(old_release=True):
+        assert convert_targets_to_classes_or_floats("data", y, None).num_classes == 0
 
 
 def test_codes_that_mix_numbers_and_text_are_a_text_column() -> None:
@@ -225,7 +228,7 @@ def test_a_stored_run_keeps_the_reading_of_its_release() -> None:
     write(x=X, site=["1.1", "1.10", "2.5", "2.5"] * 5, y=["a", "a ", "b", "b"] * 5)
     data = {"dataset": "table", "path": "t.csv", "label": "y", "client": "site"}
     scenario = SCENARIO | {"data": data, "checkpoint": {"every": 1}}
-    with accepting_stored_input(old_release=True):
+    with loading_saved_scenario(old_release=True):
         old, longer = fedsim.run(scenario, out="old"), fedsim.run(scenario | {"rounds": 3}, out="longer")
     note = json.loads(Path("old/.run.json").read_text())
     Path("old/.run.json").write_text(json.dumps({key: note[key] for key in note if "format" not in key}))
@@ -234,7 +237,7 @@ def test_a_stored_run_keeps_the_reading_of_its_release() -> None:
     assert fedsim.resume("old", rounds=3).summary["params_sha256"] == longer.summary["params_sha256"]
     assert [verify(folder).differences for folder in ("old", "new")] == [(), ()]
     Path("t.txt").write_text("abc" * 20, encoding="utf-8-sig")
-    with accepting_stored_input(old_release=True):
+    with loading_saved_scenario(old_release=True):
         assert Text(path="t.txt", window=4, clients=1).load(1).num_classes == 4
 
 

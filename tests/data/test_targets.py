@@ -12,7 +12,7 @@ from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions import get_catalog
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.targets import convert_to_regression, require_binary_targets
+from fedsim.data.reading.targets import convert_labels_to_regression_targets, require_binary_targets
 
 X = np.arange(60, dtype=np.float64).reshape(30, 2)
 NUMBERS = np.linspace(-1.5, 2.25, 30)
@@ -70,13 +70,14 @@ def test_a_fractional_test_target_implies_regression() -> None:
 
 def test_conversion_to_regression_restores_the_original_labels() -> None:
     y = np.arange(30) % 4 * 10 - 20
-    data = convert_to_regression(load_targets(y))
+    data = convert_labels_to_regression_targets(load_targets(y))
     assert data.test is not None
     assert sorted(np.concatenate([data.y[data.order], data.test.y])) == sorted(y)
     assert (data.num_classes, data.y.dtype) == (0, np.float32)
-    assert convert_to_regression(data) is data
+    assert convert_labels_to_regression_targets(data) is data
     assert np.array_equal(
-        convert_to_regression(load_targets(np.arange(150).reshape(30, 5) % 2)).y, np.arange(150).reshape(30, 5) % 2
+        convert_labels_to_regression_targets(load_targets(np.arange(150).reshape(30, 5) % 2)).y,
+        np.arange(150).reshape(30, 5) % 2,
     )
 
 

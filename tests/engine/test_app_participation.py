@@ -105,7 +105,7 @@ def test_round_ends_when_strategy_configures_next_round() -> None:
     participation = AppParticipation(Alternating(), observed.append)
 
     def configure(round: int, looks: int = 1) -> list[int]:
-        with participation.configuring_round(round):
+        with participation.selecting_round_clients(round):
             return [participation.list_available_nodes(is_poll=True).tolist() for _ in range(looks)][-1]
 
     assert [configure(1), configure(1), configure(2)] == [[0, 1], [0, 1], [2, 3]]

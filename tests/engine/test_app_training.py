@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.core import ClientError, NonFiniteError, ScenarioError
-from fedsim.core.flower_project import read_project
+from fedsim.core.flower_project import read_flower_project
 from fedsim.engine.run.run import Run, resume
 from fedsim.scenario import from_dict, load, scenario_hash
 from tests.engine.apps import read_results, run_with_fedsim, write
@@ -66,7 +66,7 @@ def test_imported_namespace_package_counts_as_app_source(folder: Path) -> None:
         (folder / "app" / helpers).mkdir()
         (folder / "app" / helpers / "sizes.py").write_text("SCALE = 1\n")
     edit_app(folder, "task.py", "import torch\n", "import torch\nfrom steps.sizes import SCALE\n")
-    sources = read_project(folder / "app").list_source_files()
+    sources = read_flower_project(folder / "app").list_source_files()
     assert [name for name in sources if name.endswith("sizes.py")] == ["steps/sizes.py"]
 
 

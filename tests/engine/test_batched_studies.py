@@ -19,7 +19,7 @@ from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.compare import compare
-from fedsim.study.lanes import RunGrouping, compute_batching_key, group_runs_for_batching
+from fedsim.study.lanes import RunBatchingPlan, compute_batch_compatibility_key, group_runs_for_batching
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers
@@ -157,8 +157,10 @@ def test_runs_are_grouped_by_compatible_settings() -> None:
     assert group_runs_for_batching([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
     assert group_runs_for_batching(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
     assert max(len(group) for group in group_runs_for_batching(scenarios, 1, max_group_size=3).groups) == 3
-    assert group_runs_for_batching(scenarios, 1, lanes=False) == RunGrouping(tuple((place,) for place in range(8)), 1)
-    assert compute_batching_key(from_dict(SCENARIO | {"client": {"lane": 1}})) is None
+    assert group_runs_for_batching(scenarios, 1, lanes=False) == RunBatchingPlan(
+        tuple((place,) for place in range(8)), 1
+    )
+    assert compute_batch_compatibility_key(from_dict(SCENARIO | {"client": {"lane": 1}})) is None
 
 
 @pytest.mark.parametrize(

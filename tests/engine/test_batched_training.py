@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import HostedGrid, assign_nodes
+from fedsim.backends.hosted_grid import WorkerPoolGrid, assign_nodes_to_hosts
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.engine.run.run import execute_run
 
@@ -97,7 +97,7 @@ def test_node_assignment_balances_load() -> None:
     stream = np.random.default_rng(0)
     for _ in range(50):
         costs = dict(enumerate(stream.exponential(size=9).tolist()))
-        loads = [sum(costs[node] for node in nodes) for nodes in assign_nodes(costs, 3)]
+        loads = [sum(costs[node] for node in nodes) for nodes in assign_nodes_to_hosts(costs, 3)]
         assert max(loads) <= max(4 / 3 * sum(loads) / 3, max(costs.values()) * 1.5)
 
 
@@ -106,14 +106,14 @@ def test_nodes_move_between_hosts_unless_clients_have_state(
     strategy: str, moves: bool, two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[dict[str, list[int]]] = []
-    gather = HostedGrid.gather_replies
+    gather = WorkerPoolGrid.gather_replies
 
-    def watched(grid: HostedGrid, message_ids: Sequence[str]) -> Any:
+    def watched(grid: WorkerPoolGrid, message_ids: Sequence[str]) -> Any:
         contents = gather(grid, message_ids)
         seen.append(grid.nodes_run_by_host)
         return contents
 
-    monkeypatch.setattr(HostedGrid, "gather_replies", watched)
+    monkeypatch.setattr(WorkerPoolGrid, "gather_replies", watched)
     source = scenario(tmp_path, "linear", rounds=8, strategy={"name": strategy})
     source |= {"participation": {"kind": "uniform", "size": 5}}
     fedsim.run(source | {"engine": two_hosts | {"nodes": 6}}, out=tmp_path / "run")

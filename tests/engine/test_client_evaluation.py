@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.client_evaluation import average_by_participation_decile, summarize_distribution
+from fedsim.clients.client_evaluation import average_by_participation_decile, summarize_per_client_metric
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalTrainingConfig, ScenarioError, rng
 from fedsim.engine.experiment import Experiment, build_experiment
@@ -77,7 +77,7 @@ def test_personal_metrics_match_separate_fine_tuning() -> None:
     assert experiment.client_evaluation is not None
     params, data, scenario = params_of(experiment), experiment.data, experiment.scenario
     work = LocalTrainingConfig(local_epochs=2, batch_size=8, lr=0.2)
-    trainer = Trainer(scenario.model, work, data, rng.derive_key(4, "evaluate.personal") >> 65)
+    trainer = Trainer(scenario.model, work, data, rng.derive_rng_key(4, "evaluate.personal") >> 65)
     each = []
     for client in range(12):
         (lane,) = trainer.train_lanes(params, np.array([client]), 3)
@@ -90,10 +90,10 @@ def test_personal_metrics_match_separate_fine_tuning() -> None:
 
 def test_worst_decile_follows_metric_direction_and_ignores_nan() -> None:
     values = np.array([3.0, np.nan, 1.0, 2.0])
-    assert summarize_distribution("client_mse", values, "lower")["client_mse_worst_decile"] == 3.0
-    assert summarize_distribution("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
-    assert summarize_distribution("client_r2", values, "higher")["client_r2_mean"] == 2.0
-    assert summarize_distribution("client_auroc", np.array([np.nan]), "higher") == {}
+    assert summarize_per_client_metric("client_mse", values, "lower")["client_mse_worst_decile"] == 3.0
+    assert summarize_per_client_metric("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
+    assert summarize_per_client_metric("client_r2", values, "higher")["client_r2_mean"] == 2.0
+    assert summarize_per_client_metric("client_auroc", np.array([np.nan]), "higher") == {}
     deciles = average_by_participation_decile("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
     assert [deciles["m_p1"], deciles["m_p2"], deciles["m_p10"]] == [0.5, 2.0, 10.0]
 

@@ -203,7 +203,7 @@ def test_repeated_task_updates_stored_vectors_once() -> None:
     rule = FedAvg(correction=Scaffold())
     _, strategy, grid = run_scripted(rule, population(2), [[0, 1]], delta, size=2, nodes=1)
     node = grid.nodes[0]
-    order = strategy.build_instructions(strategy.state, Cohort(2, np.arange(2)))  # type: ignore[arg-type]  # there is a state
+    order = strategy.build_client_instructions(strategy.state, Cohort(2, np.arange(2)))  # type: ignore[arg-type]  # there is a state
     asked = {"gain": LinearSum(np.ones(2), -np.ones(2), stored=True, of="control")}
     task = Task(2, np.zeros(2, np.float32), np.arange(2), asked, instructions=order)
     one, again = (node.train(task).sums["gain"].tobytes() for _ in range(2))

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, Target, build_tables
+from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue, build_comparison_tables
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import RoundsToTarget
 from fedsim.backends.ray import session as ray_session
@@ -20,7 +20,12 @@ from fedsim.data.quadratic import Quadratic
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
 from fedsim.study.compare import compare
-from fedsim.study.strategies import build_label, get_compared_entries, load_with_strategies, parse_strategies
+from fedsim.study.strategies import (
+    build_strategy_label,
+    get_compared_methods_by_label,
+    load_scenario_with_strategies,
+    parse_strategies,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -69,11 +74,15 @@ def test_means_and_paired_differences_match_hand_calculation(toy: Comparison) ->
 
 def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
     # The target is a distance of 0.3 from 8/3. mifa (3, 8/3, ...) reaches it in round 2, fedavg (5/2, ...) in round 1.
-    found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
+    found = Comparison(
+        toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, TargetMetricValue("distance", 0.3)
+    )
     assert [one.round for one in found.rounds_to_target["fedavg"]] == [1, 1]
     assert [one.round for one in found.rounds_to_target["mifa"]] == [2, 2]
     assert found.table.loc["mifa", "rounds_to_target_difference"] == 1.0
-    never = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", -1.0))
+    never = Comparison(
+        toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, TargetMetricValue("distance", -1.0)
+    )
     assert bool(never.table.loc["mifa", "rounds_to_target_censored"])
     assert never.table.loc["mifa", "rounds_to_target"] == 5
     assert pd.isna(never.table.loc["mifa", "rounds_to_target_difference"])
@@ -82,10 +91,12 @@ def test_rounds_to_target_match_hand_calculation(toy: Comparison) -> None:
 
 def test_unreached_target_differs_from_reached_in_last_round(toy: Comparison) -> None:
     late, there = [RoundsToTarget(5, censored=True)] * 2, [RoundsToTarget(5)] * 2
-    found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
+    found = Comparison(
+        toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, TargetMetricValue("distance", 0.3)
+    )
     vars(found)["rounds_to_target"] = {"fedavg": there, "mifa": late}
     assert pd.isna(found.table.loc["mifa", "rounds_to_target_difference"])
-    table = build_tables(found)[-1]
+    table = build_comparison_tables(found)[-1]
     assert [row[1:] for row in table.rows] == [("5", "2/2", "baseline", ""), (">5", "0/2", "–", "0.33")]
     assert table.header[-1] == "p (log-rank)"
 
@@ -191,7 +202,7 @@ def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
 
 def test_finished_runs_are_reused_when_strategy_is_added(noisy: Comparison) -> None:
     finished: list[ComparedRun] = []
-    scenario = load_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
+    scenario = load_scenario_with_strategies(NOISY, "fedavg,fedstale:beta=0.3,fedvarp,fedau", [])
     again = compare(scenario, seeds=3, out=noisy.folder, on_result=finished.append)
     assert [entry.outcome.was_reused for entry in finished] == [True, True, True, False] * 3
     assert again.table.loc["fedvarp", "test_loss"] == noisy.table.loc["fedvarp", "test_loss"]
@@ -199,7 +210,9 @@ def test_finished_runs_are_reused_when_strategy_is_added(noisy: Comparison) -> N
 
 def test_run_with_different_rounds_is_not_reused(toy: Comparison) -> None:
     finished: list[ComparedRun] = []
-    compare(load_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, on_result=finished.append)
+    compare(
+        load_scenario_with_strategies(TOY, "fedavg", ["rounds=6"]), seeds=1, out=toy.folder, on_result=finished.append
+    )
     assert not finished[0].outcome.was_reused
     assert finished[0].outcome.summary["rounds"] == 6
 
@@ -280,10 +293,10 @@ def test_unknown_or_ambiguous_baseline_is_rejected(tmp_path: Path) -> None:
 
 
 def test_strategies_can_be_text_mappings_or_rules() -> None:
-    scenario = load_with_strategies(
+    scenario = load_scenario_with_strategies(
         NOISY, ["fedau:cutoff=2", {"name": "fedavg"}, FedStale(beta=0.25), FedAU(cutoff=None)], []
     )
-    assert list(get_compared_entries(scenario)) == [
+    assert list(get_compared_methods_by_label(scenario)) == [
         "fedau:cutoff=2",
         "fedavg",
         "fedstale:beta=0.25",
@@ -292,13 +305,13 @@ def test_strategies_can_be_text_mappings_or_rules() -> None:
 
 
 def test_compare_list_of_scenario_is_the_default() -> None:
-    scenario = load_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
-    assert list(get_compared_entries(scenario)) == ["mifa", "fedvarp"]
+    scenario = load_scenario_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
+    assert list(get_compared_methods_by_label(scenario)) == ["mifa", "fedvarp"]
 
 
 def test_compared_strategy_does_not_inherit_scenario_options() -> None:
-    scenario = load_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
-    assert build_label(get_compared_entries(scenario)["mifa"]) == "mifa"
+    scenario = load_scenario_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
+    assert build_strategy_label(get_compared_methods_by_label(scenario)["mifa"]) == "mifa"
 
 
 @pytest.mark.parametrize("text", ["", "fedavg,", "fedstale:beta", "fedstale:beta=", "beta=0.3", ":beta=1"])

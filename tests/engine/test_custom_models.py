@@ -83,11 +83,11 @@ def run_plain_fedavg(mode: str, rounds: int) -> dict[str, torch.Tensor]:
             optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
             one = np.array([client])
             batches = draw_batches(work, seed, round, one, data.num_examples[one])
-            for number, size in enumerate(batches.batch_sizes.get_client_sizes(0), 1):
+            for number, size in enumerate(batches.batch_sizes.get_client_batch_sizes(0), 1):
                 examples = data.rows(one, batches.positions[:1, number - 1, :size])
                 optimizer.zero_grad()
                 with generators.restoring_generators():
-                    generators.seed_from_key(rng.derive_key(seed, "draws", round, int(client), number))
+                    generators.seed_global_generators(rng.derive_rng_key(seed, "draws", round, int(client), number))
                     output = module(torch.from_numpy(np.array(examples.x[0])))
                 cross_entropy(output, torch.from_numpy(np.array(examples.y[0]))).backward()
                 optimizer.step()

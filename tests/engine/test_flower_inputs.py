@@ -15,18 +15,18 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends.flower.client_app import NodeApp
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.grid import HostLostError
-from fedsim.core.config.inputs import HashedInput
+from fedsim.core.config.inputs import HashedInputFile
 from fedsim.core.errors import InputsChangedError
 from fedsim.system.remote_folder import CheckpointURL
 
-SERVER_FILE = HashedInput(("data", "path"), "", "/server/d.npz", "a" * 64)
-NODE_FILE = HashedInput(("data", "path"), "", "/phone/d.npz", "b" * 64)
+SERVER_FILE = HashedInputFile(("data", "path"), "", "/server/d.npz", "a" * 64)
+NODE_FILE = HashedInputFile(("data", "path"), "", "/phone/d.npz", "b" * 64)
 
 
 class Link:
     """One SuperNode, in this process, that has read some files."""
 
-    def __init__(self, read: Sequence[HashedInput], host: Any = None) -> None:
+    def __init__(self, read: Sequence[HashedInputFile], host: Any = None) -> None:
         self.app = NodeApp(lambda context: host, lambda context: read)
         self.replies: dict[str, Message] = {}
 
@@ -51,7 +51,7 @@ def inside_an_app(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(TaskIdentity, name, 1)
 
 
-def connect(read: Sequence[HashedInput]) -> FlowerGrid:
+def connect(read: Sequence[HashedInputFile]) -> FlowerGrid:
     return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[SERVER_FILE])
 
 
@@ -61,7 +61,7 @@ def test_node_with_different_input_file_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("read", [[SERVER_FILE], []], ids=["the same", "none of its own"])
-def test_node_with_same_or_no_input_files_is_accepted(read: list[HashedInput]) -> None:
+def test_node_with_same_or_no_input_files_is_accepted(read: list[HashedInputFile]) -> None:
     assert connect(read).num_nodes == 1
 
 

@@ -14,8 +14,8 @@ from torch import nn
 import fedsim
 from fedsim.cli import main
 from fedsim.engine.run.folder import METADATA_FILE
-from fedsim.models.modules.building import build_layout
-from fedsim.models.modules.frozen_weight_hash import compute_frozen_sha256
+from fedsim.models.modules.building import build_parameter_layout
+from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from tests.engine.matrix import full_except
 
 NET = """
@@ -103,14 +103,14 @@ def test_the_hash_covers_weights_that_are_not_registered(wrap: Callable[[torch.T
     def digest(value: float) -> str | None:
         module = nn.Linear(2, 2)
         vars(module)["base"] = wrap(torch.full((2, 3), value))
-        return compute_frozen_sha256(module, build_layout(module))
+        return compute_frozen_weights_sha256(module, build_parameter_layout(module))
 
     assert digest(1.0) == digest(1.0) != digest(2.0)
 
 
 def test_a_list_of_trainable_parameters_is_not_frozen() -> None:
     module = nn.LSTM(2, 2)  # It also keeps its parameters in a list.
-    assert compute_frozen_sha256(module, build_layout(module)) is None
+    assert compute_frozen_weights_sha256(module, build_parameter_layout(module)) is None
 
 
 @pytest.mark.parametrize("record", [None, {"sha256": "0" * 64, "built_with": "another processor"}])

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fedsim.backends.gpus import GpuPlacement, place_hosts
+from fedsim.backends.gpus import GpuPlacement, place_hosts_on_gpus
 from fedsim.clients import gpu
 from fedsim.engine.run.gpu_hosts import place_hosts_on_ray_gpus, report_idle_gpus
 from fedsim.scenario import RayEngine, from_dict, scenario_hash
@@ -29,19 +29,19 @@ SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4
     ],
 )
 def test_hosts_fill_and_spread_over_gpus(gpus, nodes, hosts, gpus_per_host, expected):
-    assert place_hosts([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
+    assert place_hosts_on_gpus([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
 
 
 def test_gpus_on_machines_without_the_other_resources_do_not_count():
     machines = [{"GPU": 1, "CPU": 8, "big": 4}, {"GPU": 4, "CPU": 8}]
-    assert place_hosts(machines, 4, resources={"big": 1}).hosts == 1
-    assert place_hosts(machines, 4, 2, resources={"big": 1}).reserved_gpus == 0.5
+    assert place_hosts_on_gpus(machines, 4, resources={"big": 1}).hosts == 1
+    assert place_hosts_on_gpus(machines, 4, 2, resources={"big": 1}).reserved_gpus == 0.5
 
 
 def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
     notices = []
     for gpus in (4, 8):
-        report_idle_gpus(place_hosts([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
+        report_idle_gpus(place_hosts_on_gpus([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
     (notice,) = notices
     assert "engine.nodes: 8" in notice
 

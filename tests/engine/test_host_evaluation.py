@@ -116,12 +116,15 @@ def test_an_error_in_the_model_names_its_line(source: dict[str, Any], tmp_path: 
 
 
 def test_only_heavy_evaluations_are_shared(source: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not on_hosts(source, 2)[1].should_use_hosts(can_overlap=False)
+    assert not on_hosts(source, 2)[1].should_evaluate_on_hosts(can_overlap=False)
     monkeypatch.setattr(host_evaluation, "MIN_FLOPS_TO_DISTRIBUTE", 0)
-    assert not on_hosts(source, 1)[1].should_use_hosts(can_overlap=False)
-    assert on_hosts(source, 2)[1].should_use_hosts(can_overlap=True)
+    assert not on_hosts(source, 1)[1].should_evaluate_on_hosts(can_overlap=False)
+    assert on_hosts(source, 2)[1].should_evaluate_on_hosts(can_overlap=True)
     rare = on_hosts(source | {"evaluate": source["evaluate"] | {"every": 1000}}, 2)[1]
-    assert (rare.should_use_hosts(can_overlap=True), rare.should_use_hosts(can_overlap=False)) == (False, True)
+    assert (rare.should_evaluate_on_hosts(can_overlap=True), rare.should_evaluate_on_hosts(can_overlap=False)) == (
+        False,
+        True,
+    )
 
 
 def test_evaluation_on_two_hosts_equals_serial(

@@ -37,24 +37,24 @@ def test_serial_profile_phases_add_up_to_round_time(tmp_path: Path) -> None:
     assert found.process_names == ["this process"]
     assert [one.round for one in found.rounds] == [2, 3, 4, 5, 6]
     adds_up(found)
-    assert found.compute_mean_seconds("this process", "train") > 0
-    assert found.compute_mean_seconds("this process", "save") > 0
-    assert found.median_round.phases["this process"].keys() >= {"train", "reduce"}
+    assert found.compute_mean_phase_seconds("this process", "train") > 0
+    assert found.compute_mean_phase_seconds("this process", "save") > 0
+    assert found.round_with_median_duration.phases["this process"].keys() >= {"train", "reduce"}
 
 
 def test_the_driver_waits_while_the_hosts_work(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     found = profile_run(read(SCENARIO | {"engine": two_hosts}, {}), tmp_path / "run")
     assert found.process_names == ["driver", "host-0", "host-1"]
     adds_up(found)
-    assert found.compute_mean_seconds("driver", "train") == 0
-    assert found.compute_mean_seconds("driver", "idle") > 0
+    assert found.compute_mean_phase_seconds("driver", "train") == 0
+    assert found.compute_mean_phase_seconds("driver", "idle") > 0
     for host in ("host-0", "host-1"):
-        assert found.compute_mean_seconds(host, "train") > 0
-        assert found.compute_mean_seconds(host, "step") == 0
+        assert found.compute_mean_phase_seconds(host, "train") > 0
+        assert found.compute_mean_phase_seconds(host, "step") == 0
 
 
 def test_bars_follow_each_other_without_overlap_and_stay_inside_the_round(tmp_path: Path) -> None:
-    one = profile_run(read(SCENARIO, {}), tmp_path / "run").median_round
+    one = profile_run(read(SCENARIO, {}), tmp_path / "run").round_with_median_duration
     for laid in build_timeline_bars(one).values():
         ends = [at + length for _, at, length in laid]
         begins = [at for _, at, _ in laid]

@@ -121,7 +121,7 @@ def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
             drawn = batches.draw_batches(experiment.scenario.client, 5, round, who, counts[who])
             model.load_state_dict(before)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-            for step, size in enumerate(drawn.batch_sizes.get_client_sizes(0)):
+            for step, size in enumerate(drawn.batch_sizes.get_client_batch_sizes(0)):
                 batch = experiment.data.rows(who, drawn.positions[:, step, :size])
                 optimizer.zero_grad()
                 loss = cross_entropy(model(torch.tensor(batch.x[0]).flatten(1)), torch.tensor(batch.y[0]))

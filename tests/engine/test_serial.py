@@ -14,7 +14,7 @@ from fedsim.api import read
 from fedsim.backends import arrays
 from fedsim.backends.grid import NodeGrid
 from fedsim.engine.experiment import Experiment, build_experiment
-from fedsim.engine.run.open_backend import open_grid
+from fedsim.engine.run.open_backend import open_training_backend
 from fedsim.server.strategy import RuleStrategy
 
 SCENARIO: dict[str, Any] = {
@@ -35,7 +35,7 @@ class Server:
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self.grid = grid
-        self.strategy: RuleStrategy = experiment.create_server_strategy(experiment.create_environment())
+        self.strategy: RuleStrategy = experiment.create_server_strategy(experiment.create_participation_simulator())
         self.strategy.initialize_state(experiment.trainer.create_initial_model())
 
     @property
@@ -56,7 +56,7 @@ def experiment() -> Experiment:
 
 @pytest.fixture
 def server(experiment: Experiment, tmp_path: Path) -> Iterator[Server]:
-    with open_grid(experiment, tmp_path) as grid:
+    with open_training_backend(experiment, tmp_path) as grid:
         yield Server(experiment, grid)
 
 
@@ -85,7 +85,7 @@ def test_replies_follow_order_of_requested_ids(server: Server) -> None:
 def test_the_order_in_which_replies_arrive_changes_no_result(experiment: Experiment, tmp_path: Path) -> None:
     ends = []
     for direction in (1, -1):
-        with open_grid(experiment, tmp_path) as grid:
+        with open_training_backend(experiment, tmp_path) as grid:
             server = Server(experiment, grid)
             for round in range(1, 5):
                 replies = list(grid.send_and_receive(server.ask(round)))
@@ -97,13 +97,13 @@ def test_the_order_in_which_replies_arrive_changes_no_result(experiment: Experim
 def test_repeated_round_updates_state_once(experiment: Experiment, tmp_path: Path) -> None:
     ends = []
     for repetitions in (1, 3):
-        with open_grid(experiment, tmp_path) as grid:
+        with open_training_backend(experiment, tmp_path) as grid:
             server = Server(experiment, grid)
             for round in range(1, 5):
                 for _ in range(repetitions):
                     replies = list(grid.send_and_receive(server.ask(round)))
                 server.strategy.aggregate_train(round, replies)
-            ends.append((server.params, grid.recompute_memory_sum(experiment.population.weights).tobytes()))
+            ends.append((server.params, grid.recompute_stored_update_sum(experiment.population.weights).tobytes()))
     assert ends[0] == ends[1]
 
 
@@ -111,6 +111,6 @@ def test_running_mean_matches_stored_updates(server: Server, experiment: Experim
     for round in range(1, 5):
         server.strategy.aggregate_train(round, server.grid.send_and_receive(server.ask(round)))
     assert server.strategy.state is not None
-    audited = server.grid.recompute_memory_sum(experiment.population.weights)
+    audited = server.grid.recompute_stored_update_sum(experiment.population.weights)
     np.testing.assert_allclose(server.strategy.state.rule.mean, audited, atol=1e-12)
     assert np.linalg.norm(audited) > 0.01

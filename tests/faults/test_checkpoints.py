@@ -200,9 +200,9 @@ def test_incomplete_remote_checkpoint_does_not_count_toward_keep(tmp_path: Path)
     save(6)
     with pytest.raises(Crash):
         save(7, cut)
-    assert place.list_names() == ["round-00000003", "round-00000006", "round-00000007"]
+    assert place.list_entry_names() == ["round-00000003", "round-00000006", "round-00000007"]
     save(9)
-    assert place.list_names() == ["round-00000006", "round-00000009"]
+    assert place.list_entry_names() == ["round-00000006", "round-00000009"]
 
 
 def test_damaged_remote_checkpoint_falls_back_to_previous(tmp_path: Path) -> None:

@@ -91,7 +91,7 @@ def test_evaluation_is_reported_after_interrupted_wait() -> None:
     under_way.result.side_effect = [Stopped(signal.SIGINT), ({"test_loss": 1.0}, 0.1)]
     loop = Mock(_evaluations=[(4, under_way)], report_evaluation=report, signals=StopSignals())
     with pytest.raises(Stopped):
-        ServerLoop.report_evaluations(loop, wait=True)
-    ServerLoop.report_evaluations(loop, wait=True)
+        ServerLoop.report_background_evaluations(loop, wait=True)
+    ServerLoop.report_background_evaluations(loop, wait=True)
     report.assert_called_once_with(4, {"test_loss": 1.0}, 0.1)
     assert not loop._evaluations

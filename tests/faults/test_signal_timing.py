@@ -18,7 +18,7 @@ from typing import Any, cast
 import pytest
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
 from fedsim.engine.round import suspension
@@ -31,7 +31,7 @@ from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study import batched_runs
 from fedsim.study.batch import SequentialRunner
-from fedsim.study.lanes import run_together
+from fedsim.study.lanes import execute_runs_in_shared_batches
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.engine.matrix import full_except
 
@@ -67,9 +67,11 @@ class SignalInjector:
 @pytest.mark.parametrize(
     ("drive", "file", "runs"),
     [
-        pytest.param(lambda generators: suspension.run_to_end(generators[0]), suspension.__file__, 1, id="alone"),
         pytest.param(
-            lambda generators: run_together(generators, lambda *_: None),
+            lambda generators: suspension.drive_run_to_completion(generators[0]), suspension.__file__, 1, id="alone"
+        ),
+        pytest.param(
+            lambda generators: execute_runs_in_shared_batches(generators, lambda *_: None),
             batched_runs.__file__,
             2,
             id="together",
@@ -91,7 +93,7 @@ def test_signal_at_any_point_of_run_loop_saves_checkpoint(
     for number in count(1):
         injector, folders = SignalInjector(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
         generators = {
-            run: SequentialRunner(get_stop_signals()).run_suspendable(scenario, folder)
+            run: SequentialRunner(get_stop_signals()).run_pausing_each_round(scenario, folder)
             for run, folder in enumerate(folders)
         }
         try:
@@ -162,7 +164,7 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
             ("mifa", "choose", ProcessHosts, "_stop_host"),
             ("mifa", "choose", ProcessHosts, "_fork_worker_process"),
             ("mifa", "choose", ProcessHosts, "replace"),
-            ("mifa", "choose", HostedGrid, "replace_lost_hosts"),
+            ("mifa", "choose", WorkerPoolGrid, "replace_lost_hosts"),
             ("gossip", "choose", ProcessHosts, "replace"),
             ("gossip", "step", ProcessHosts, "_diagnose_worker_death"),  # The deferred signal replaces the error.
         ],

@@ -30,7 +30,7 @@ def test_a_pause_of_the_driver_does_not_count_as_silence_of_a_host(monkeypatch):
     clock = iter([0.0, 1.0, 2.0, 3600.0, 3601.0, 3602.0])
     monkeypatch.setattr(heartbeat, "time", SimpleNamespace(monotonic=clock.__next__))
     timer = heartbeat.HeartbeatTimer()
-    silences = [timer.record_check(heartbeat=found) for found in (False, False, False, True, False)]
+    silences = [timer.record_heartbeat_check(heartbeat=found) for found in (False, False, False, True, False)]
     assert silences == [1.0, 2.0, 2.0 + heartbeat.HEARTBEAT_S, 0.0, 1.0]
 
 

@@ -10,31 +10,37 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.clients.gossip.merge import MergeInputs, MergeStatistics, TensorSlices, compute_moments, merge_models
+from fedsim.clients.gossip.merge import (
+    AveragingVarianceStatistics,
+    ModelAveragingInputs,
+    ParameterTensorSlices,
+    compute_tensor_means_and_variances,
+    merge_models,
+)
 from fedsim.core import Layout
 
 Array = npt.NDArray[np.float32]
 LAYOUT = Layout(("one", "two", "bias"), ((4, 5), (3, 4), (4,)))
-ALL, WEIGHTS = TensorSlices.from_layout(LAYOUT, "all"), TensorSlices.from_layout(LAYOUT, "weights")
+ALL, WEIGHTS = ParameterTensorSlices.from_layout(LAYOUT, "all"), ParameterTensorSlices.from_layout(LAYOUT, "weights")
 
 
-def flat(size: int) -> TensorSlices:
-    return TensorSlices.from_layout(Layout(("w",), ((size,),)), "all")
+def flat(size: int) -> ParameterTensorSlices:
+    return ParameterTensorSlices.from_layout(Layout(("w",), ((size,),)), "all")
 
 
 def merged(
     models: Sequence[Sequence[float]] | Array,
     weights: Sequence[float] | None = None,
     *,
-    tensors: TensorSlices | None = None,
+    tensors: ParameterTensorSlices | None = None,
     targets: Sequence[float] | None = None,
     correct: bool = True,
-) -> tuple[Array, MergeStatistics]:
+) -> tuple[Array, AveragingVarianceStatistics]:
     given = np.asarray(models, np.float32)
     shares = np.full(len(given), 1 / len(given)) if weights is None else np.asarray(weights, np.float64)
     parts = tensors or flat(given.shape[1])
-    found = compute_moments(given, parts)
-    row = MergeInputs(
+    found = compute_tensor_means_and_variances(given, parts)
+    row = ModelAveragingInputs(
         list(given), found.means, found.variances, shares, shares if targets is None else np.asarray(targets)
     )
     out = np.empty((1, given.shape[1]), np.float32)
@@ -109,7 +115,7 @@ def test_zero_target_variance_keeps_average() -> None:
 
 def test_variance_is_accurate_despite_large_mean() -> None:
     one = np.float32(1000.0) + np.arange(64, dtype=np.float32) / 1024
-    found = compute_moments(one[None], flat(64))
+    found = compute_tensor_means_and_variances(one[None], flat(64))
     assert found.variances[0, 0] == pytest.approx(one.astype(np.float64).var(), rel=1e-9)
 
 
@@ -146,7 +152,7 @@ def test_scaling_all_models_by_a_power_of_two_scales_the_result_exactly(
 @given(models_of, st.sampled_from([-4.0, 1.0, 16.0]))
 @settings(max_examples=60, deadline=None)
 def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[float]], shift: float) -> None:
-    tensors = TensorSlices.from_layout(Layout(("a", "b"), ((2, 3), (3, 2))), "all")
+    tensors = ParameterTensorSlices.from_layout(Layout(("a", "b"), ((2, 3), (3, 2))), "all")
     plain = np.round(np.asarray(models, np.float64) * 64).astype(np.float32) / 64
     moved = plain.copy()
     moved[:, :6] += np.float32(shift)
@@ -190,19 +196,19 @@ def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
 @pytest.mark.parametrize("size", [3, 5000, 70_000])
 def test_batched_merge_equals_single_merge(size: int) -> None:
     rng = np.random.default_rng(4)
-    tensors = TensorSlices.from_layout(Layout(("a", "b"), ((1, size), (size, 1))), "all")
+    tensors = ParameterTensorSlices.from_layout(Layout(("a", "b"), ((1, size), (size, 1))), "all")
     models = rng.normal(size=(12, 2 * size)).astype(np.float32)
-    found = compute_moments(models, tensors)
+    found = compute_tensor_means_and_variances(models, tensors)
     rows = []
     for k in range(12):
         who = np.array([k, (k + 1) % 12, (k + 5) % 12])
         share = np.array([0.5, 0.2, 0.3])
-        rows.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
+        rows.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, share))
     together = np.empty_like(models)
     merge_models(rows, together, tensors, correct=True)
     for k in range(12):
         alone = np.empty((1, 2 * size), np.float32)
         merge_models(rows[k : k + 1], alone, tensors, correct=True)
         assert alone[0].tobytes() == together[k].tobytes()
-        single = compute_moments(models[k : k + 1], tensors)
+        single = compute_tensor_means_and_variances(models[k : k + 1], tensors)
         assert single.variances.tobytes() == found.variances[k : k + 1].tobytes()

@@ -16,8 +16,8 @@ from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology, from_networkx
 from fedsim.scenario import expand_sweep
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows, compute_spectral_gap
-from fedsim.study.strategies import build_label
+from fedsim.strategies.peers.mixing import SparseMixingMatrix, build_mixing_matrix, compute_spectral_gap
+from fedsim.study.strategies import build_strategy_label
 
 UNDIRECTED: dict[str, tuple[Topology, int]] = {
     "ring": (kinds.Ring(), 9),
@@ -38,9 +38,9 @@ UNDIRECTED: dict[str, tuple[Topology, int]] = {
 each_graph = pytest.mark.parametrize(("topology", "count"), UNDIRECTED.values(), ids=UNDIRECTED.keys())
 
 
-def mixing(graph: Graph, **options: Any) -> MixingRows:
+def mixing(graph: Graph, **options: Any) -> SparseMixingMatrix:
     sent = np.ones_like(graph.senders)
-    return build_mixing_rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
+    return build_mixing_matrix(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
 
 
 def matrix(graph: Graph, **options: Any) -> np.ndarray[Any, Any]:
@@ -228,7 +228,9 @@ def test_explicit_default_value_overrides_preset() -> None:
 
 
 def test_label_includes_options_that_override_preset() -> None:
-    assert build_label(Gossip(preset="corrected", correction="none")) == "gossip:preset=corrected:correction=none"
+    assert (
+        build_strategy_label(Gossip(preset="corrected", correction="none")) == "gossip:preset=corrected:correction=none"
+    )
 
 
 def test_topology_sweep_has_runs_with_and_without_correction() -> None:

@@ -8,16 +8,21 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge_models
+from fedsim.clients.gossip.merge import (
+    ModelAveragingInputs,
+    ParameterTensorSlices,
+    compute_tensor_means_and_variances,
+    merge_models,
+)
 from fedsim.core import EnvironmentInfo, Layout
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology
-from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows
+from fedsim.strategies.peers.mixing import SparseMixingMatrix, build_mixing_matrix
 
 pytestmark = pytest.mark.slow
 
 SIZE = 4000
-TENSORS = TensorSlices.from_layout(Layout(("w",), ((SIZE // 10, 10),)), "weights")
+TENSORS = ParameterTensorSlices.from_layout(Layout(("w",), ((SIZE // 10, 10),)), "weights")
 SAMPLING = np.sqrt(2 / SIZE)
 GRAPHS: dict[str, tuple[Topology, int]] = {
     "ring": (kinds.Ring(), 12),
@@ -37,19 +42,19 @@ few_graphs = pytest.mark.parametrize(
 Models = npt.NDArray[np.float32]
 
 
-def mixing(graph: Graph, **options: Any) -> MixingRows:
+def mixing(graph: Graph, **options: Any) -> SparseMixingMatrix:
     sent = np.ones_like(graph.senders)
-    return build_mixing_rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
+    return build_mixing_matrix(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
 
 
-def merged(models: Models, mixed: MixingRows, *, correct: bool) -> Models:
-    found = compute_moments(models, TENSORS)
+def merged(models: Models, mixed: SparseMixingMatrix, *, correct: bool) -> Models:
+    found = compute_tensor_means_and_variances(models, TENSORS)
     made = []
     for k in range(len(mixed.clients)):
         entries = slice(mixed.starts[k], mixed.starts[k + 1])
         who = mixed.senders[entries]
         share, aim = mixed.weights[entries], mixed.targets[entries]
-        made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
+        made.append(ModelAveragingInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
     out = np.empty_like(models)
     merge_models(made, out, TENSORS, correct=correct)
     return out

@@ -93,10 +93,10 @@ def test_the_sketch_equals_that_of_the_cpu():
 
 def test_a_cached_upload_follows_the_values_and_not_the_object():
     gpu, values = ArrayDevice("cuda"), np.zeros(3, np.float32)
-    first = gpu.move_array_cached("model", values)
-    assert gpu.move_array_cached("model", values.copy()) is first
+    first = gpu.move_array_or_reuse_copy("model", values)
+    assert gpu.move_array_or_reuse_copy("model", values.copy()) is first
     values[1] = -0.0
-    assert np.signbit(np.asarray(gpu.move_array_cached("model", values))).tolist() == [False, True, False]
+    assert np.signbit(np.asarray(gpu.move_array_or_reuse_copy("model", values))).tolist() == [False, True, False]
     assert not np.signbit(np.asarray(first)).any()
 
 

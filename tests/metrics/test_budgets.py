@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.budgets import add_budget_panels, build_budget_curves
-from fedsim.analysis.comparison import build_tables
+from fedsim.analysis.budgets import add_time_and_update_count_plots, build_budget_curves
+from fedsim.analysis.comparison import build_comparison_tables
 from fedsim.analysis.curves.plot import CurveFigure
-from fedsim.analysis.figures import Panel
-from fedsim.analysis.frames import open_for_reading
+from fedsim.analysis.figures import MetricSubplot
+from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.report import build_report
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.scenario.figure import Figure
@@ -38,10 +38,10 @@ def read(metric, label):
 
 def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
     time, updates = build_budget_curves("test_accuracy", [*RUNS], read)
-    curve = time.build_panel().curves["rounds"]
+    curve = time.build_mean_curves_plot().curves["rounds"]
     assert curve.rounds[-1] == 40
     np.testing.assert_allclose([curve.low, curve.high], [curve.rounds / 100] * 2, atol=1e-12)
-    assert (time.common_budget, updates.common_budget) == (40, 10)
+    assert (time.largest_budget_of_all_runs, updates.largest_budget_of_all_runs) == (40, 10)
     # After 10 updates, the seeds of `rounds` are at 20 and 60 seconds, and those of `steps` at 10.
     assert [row[1].split()[0] for row in updates.tabulate_at_equal_budget("rounds").rows] == ["0.4", "0.1"]
     costs = time.tabulate_cost_to_target("rounds", 0.45).rows
@@ -49,8 +49,10 @@ def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
 
 
 def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():
-    panels = [Panel(name, {}, name) for name in ("test_accuracy", "test_loss")]
-    arranged = add_budget_panels(panels, build_budget_curves("test_accuracy", [*RUNS], read), read, [*RUNS])
+    panels = [MetricSubplot(name, {}, name) for name in ("test_accuracy", "test_loss")]
+    arranged = add_time_and_update_count_plots(
+        panels, build_budget_curves("test_accuracy", [*RUNS], read), read, [*RUNS]
+    )
     assert [(panel.metric, panel.x_axis) for panel in arranged] == [
         ("test_accuracy", "virtual_s"),
         ("test_accuracy", "client_updates"),
@@ -84,9 +86,9 @@ def test_comparisons_reports_and_figures_use_the_axes(tmp_path):
         "devices": {"steps_per_s": [2.0, 1.0], "up_bytes_per_s": 1e12, "down_bytes_per_s": 1e12},
     }
     found = fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path, parallel=1)
-    assert [curves.common_budget for curves in found.budget_curves] == pytest.approx([8.0, 8.0])
-    assert sum("after 8 simulated seconds" in table.title for table in build_tables(found)) == 1
-    with open_for_reading(tmp_path) as store:
+    assert [curves.largest_budget_of_all_runs for curves in found.budget_curves] == pytest.approx([8.0, 8.0])
+    assert sum("after 8 simulated seconds" in table.title for table in build_comparison_tables(found)) == 1
+    with open_database_for_reading(tmp_path) as store:
         rows = tuple(store.runs([entry.outcome.summary["run"] for entry in found.entries]))
         for panels in (found.panels, build_report(store, rows).panels):
             assert {"virtual_s", "client_updates"} <= {getattr(panel, "x_axis", None) for panel in panels}

@@ -11,17 +11,19 @@ import pytest
 from matplotlib.figure import Figure
 
 import fedsim
-from fedsim.analysis.bands import compute_band
+from fedsim.analysis.bands import compute_confidence_band
 from fedsim.analysis.curves.x_axis import plot_against_bytes
-from fedsim.analysis.figures import Panel, draw_panel_grid, render_panels_png
+from fedsim.analysis.figures import MetricSubplot, draw_panel_grid, render_panels_png
 from fedsim.analysis.page.page import page
 
 ROUNDS = np.array([1, 2, 3, 4])
 
 
-def panel(*labels: str) -> Panel:
-    curves = {label: compute_band([(np.array([0, 2, 4]), np.array([0.1, 0.5, 0.9]))] * 2) for label in labels}
-    return Panel("test accuracy", curves, "test_accuracy")
+def panel(*labels: str) -> MetricSubplot:
+    curves = {
+        label: compute_confidence_band([(np.array([0, 2, 4]), np.array([0.1, 0.5, 0.9]))] * 2) for label in labels
+    }
+    return MetricSubplot("test accuracy", curves, "test_accuracy")
 
 
 def sent(each: float) -> Any:
@@ -64,9 +66,11 @@ def test_codec_comparison_adds_a_plot_against_bytes(tmp_path: Path) -> None:
 
 def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
     ends = {"short": 10, "long": 10_000}
-    curves = {label: compute_band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()}
+    curves = {
+        label: compute_confidence_band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()
+    }
     figure = Figure()
-    draw_panel_grid(figure, "s", [Panel("loss", curves, "test_loss", x_axis="bytes_up")])
+    draw_panel_grid(figure, "s", [MetricSubplot("loss", curves, "test_loss", x_axis="bytes_up")])
     axes = figure.axes[0]
     shown = [one.get_text() for axis in (axes.xaxis, axes.yaxis) for one in axis.get_ticklabels(which="both")]
     assert axes.get_xscale() == axes.get_yscale() == "log"
@@ -80,6 +84,6 @@ def test_gossip_is_plotted_against_traffic_between_clients(tmp_path: Path) -> No
     lines = [{"name": k, "strategy": {"name": "gossip", "topology": {"kind": k}}} for k in ("ring", "complete")]
     scenario = {"name": "g", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
     last = fedsim.compare(scenario | {"compare": lines}, seeds=[1], out=tmp_path / "all").panels[-1]
-    assert isinstance(last, Panel)
+    assert isinstance(last, MetricSubplot)
     message = 650 * 4 + 2 * 8  # the model, and two moments in float64
     assert [curve.rounds[-1] for curve in last.curves.values()] == [2 * edges * message for edges in (8, 12)]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fedsim.analysis.cards.claims import check_claim, check_rounds_claim
+from fedsim.analysis.cards.claims import check_claim, check_rounds_to_target_claim
 from fedsim.analysis.paired import RoundsToTarget
 from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim
 
@@ -58,25 +58,29 @@ def test_failed_seed_is_excluded_from_both_sides() -> None:
 def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
     fast, slow = ([RoundsToTarget(n) for n in rounds] for rounds in ((50, 60, 50), (90, 101, 90)))
     faster = claim(metric=ROUNDS_TO_TARGET, below="b")
-    assert check_rounds_claim(faster, fast, slow).verdict == "holds"
-    assert check_rounds_claim(faster, slow, fast).verdict == "fails"
-    assert check_rounds_claim(faster, fast[:1], slow[:1]).verdict == "undecided"
+    assert check_rounds_to_target_claim(faster, fast, slow).verdict == "holds"
+    assert check_rounds_to_target_claim(faster, slow, fast).verdict == "fails"
+    assert check_rounds_to_target_claim(faster, fast[:1], slow[:1]).verdict == "undecided"
     seldom = [RoundsToTarget(50, evaluation_interval=50)] * 3  # evaluated in rounds 50 and 100
-    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, within="b", by=1), seldom, seldom).verdict == "undecided"
+    assert (
+        check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, within="b", by=1), seldom, seldom).verdict
+        == "undecided"
+    )
 
 
 def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
     fast, never = [RoundsToTarget(50)] * 4, [RoundsToTarget(100, censored=True)] * 4
-    holds = check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast, never)
+    holds = check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast, never)
     assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
     assert (
-        check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast[:3], never[:3]).verdict == "undecided"
+        check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast[:3], never[:3]).verdict
+        == "undecided"
     )  # p = 0.1
     assert holds.as_json()["seeds"] == 4
-    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), fast, never).verdict == "fails"
-    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), never, fast).verdict == "holds"
-    assert check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), never, never).verdict == "undecided"
-    margin = check_rounds_claim(claim(metric=ROUNDS_TO_TARGET, below="b", by=10), fast, never)
+    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), fast, never).verdict == "fails"
+    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), never, fast).verdict == "holds"
+    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), never, never).verdict == "undecided"
+    margin = check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b", by=10), fast, never)
     assert (margin.verdict, "cannot be computed" in margin.note) == ("undecided", True)
 
 

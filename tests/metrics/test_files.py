@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.system.files import atomic_folder, atomic_write, remove_temporary_files
+from fedsim.system.files import atomic_write, create_folder_atomically, remove_temporary_files
 
 
 def names(folder: Path) -> list[str]:
@@ -56,7 +56,7 @@ def test_an_interrupt_leaves_no_temporary_file(tmp_path: Path, monkeypatch: pyte
 
 
 def test_atomic_folder_appears_only_when_complete(tmp_path: Path) -> None:
-    with atomic_folder(tmp_path / "round-1") as folder:
+    with create_folder_atomically(tmp_path / "round-1") as folder:
         (folder / "nodes").mkdir()
         (folder / "nodes" / "0").write_bytes(b"h")
         assert not (tmp_path / "round-1").exists()
@@ -66,7 +66,7 @@ def test_atomic_folder_appears_only_when_complete(tmp_path: Path) -> None:
 
 def test_failed_atomic_folder_is_removed(tmp_path: Path) -> None:
     def write_half() -> None:
-        with atomic_folder(tmp_path / "round-1") as folder:
+        with create_folder_atomically(tmp_path / "round-1") as folder:
             (folder / "a").write_bytes(b"h")
             raise ValueError("half")
 
@@ -78,7 +78,7 @@ def test_failed_atomic_folder_is_removed(tmp_path: Path) -> None:
 def test_a_folder_that_exists_is_not_replaced(tmp_path: Path) -> None:
     (tmp_path / "round-1").mkdir()
     (tmp_path / "round-1" / "old").touch()
-    with pytest.raises(DiskError, match="round-1"), atomic_folder(tmp_path / "round-1"):
+    with pytest.raises(DiskError, match="round-1"), create_folder_atomically(tmp_path / "round-1"):
         pass
     assert names(tmp_path / "round-1") == ["old"]
 

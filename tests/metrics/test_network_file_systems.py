@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.spool import SPOOL_FILE, Spool
 from fedsim.store.database import Store
 from fedsim.store.engines import JOURNAL_VARIABLE
-from fedsim.store.sink import DatabaseSink, deliver_spool
+from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
 from fedsim.system import filesystems, portable
 from tests.metrics.conftest import done, started
 
@@ -82,7 +82,7 @@ def mount_as(kind: str, options: str, tmp_path: Path, monkeypatch: pytest.Monkey
     point = str(folder.resolve()).replace(" ", r"\040")
     table.write_text(f"/dev/sda / ext4 rw 0 0\nauto {point} autofs rw 0 0\nserver:/lab {point} {kind} {options} 0 0\n")
     monkeypatch.setattr(portable, "PROC", tmp_path / "proc")
-    filesystems.has_shared_locks.cache_clear()
+    filesystems.supports_cross_machine_locks.cache_clear()
     return folder
 
 
@@ -127,7 +127,7 @@ def test_local_only_locks_are_replaced_by_a_lock_folder(
 ) -> None:
     folder = mount_as("nfs", "rw,nolock", tmp_path, monkeypatch)
     with Store(folder / "fedsim.db") as store:
-        with store.writing():
+        with store.write_transaction():
             assert (folder / "fedsim.db.lock").is_dir()
         assert not (folder / "fedsim.db.lock").exists()
     assert [record.levelname for record in caplog.records] == ["WARNING"]
@@ -140,9 +140,9 @@ def test_without_locks_a_running_runs_spool_is_not_delivered(tmp_path: Path, mon
     spool.close()  # its owner's lock is on another machine
     (folder / ".lock").touch()
     with pytest.raises(BlockingIOError):
-        deliver_spool(folder / SPOOL_FILE, folder / "fedsim.db")
+        write_spool_file_to_database(folder / SPOOL_FILE, folder / "fedsim.db")
     (folder / ".lock").unlink()
-    assert deliver_spool(folder / SPOOL_FILE, folder / "fedsim.db") == 2
+    assert write_spool_file_to_database(folder / SPOOL_FILE, folder / "fedsim.db") == 2
 
 
 def test_a_replaced_store_is_noticed_without_a_write_ahead_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ ALICE, BOB = hash_token("alice"), hash_token("bob")
 
 
 def owners(store: Store) -> dict[str, str]:
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         return {row["run"]: row["sender"] for row in connection.execute(select(schema.senders)).mappings()}
 
 

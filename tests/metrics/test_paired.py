@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 from scipy.stats import fisher_exact
 
-from fedsim.analysis.bands import compute_band
+from fedsim.analysis.bands import compute_confidence_band
 from fedsim.analysis.paired import (
     PairedDifference,
     RoundsToTarget,
-    adjust_by_holm,
-    compute_median_rounds,
-    compute_rounds_difference,
+    adjust_p_values_by_holm,
+    compute_extra_rounds_to_target,
+    compute_median_rounds_to_target,
     log_rank_p_value,
     log_rank_test,
     paired_difference,
@@ -55,7 +55,7 @@ def test_pairing_removes_variation_shared_by_seeds() -> None:
     found = paired_difference(seeds + extra, seeds)  # mean 1.5, s^2 = 1/3, s / sqrt(4) = 0.2887
     assert found.mean == 1.5
     assert found.half_width == pytest.approx(3.182446 * sqrt(1 / 3) / 2)
-    assert found.significant_side == "above"
+    assert found.significant_direction == "above"
     apart = t_interval(seeds + extra)
     assert apart.half_width > 50 * found.half_width
 
@@ -75,25 +75,25 @@ def test_unpaired_seeds_are_excluded() -> None:
 
 def test_equal_runs_have_zero_difference() -> None:
     found = paired_difference([1.0, 2.0, 3.0], [1.0, 2.0, 3.0])
-    assert (found.mean, found.low, found.high, found.p_value, found.significant_side) == (0.0, 0.0, 0.0, 1.0, "")
+    assert (found.mean, found.low, found.high, found.p_value, found.significant_direction) == (0.0, 0.0, 0.0, 1.0, "")
 
 
 def test_constant_difference_has_p_value_zero() -> None:
     found = paired_difference([2.0, 3.0], [1.0, 2.0])
-    assert (found.mean, found.p_value, found.significant_side) == (1.0, 0.0, "above")
+    assert (found.mean, found.p_value, found.significant_direction) == (1.0, 0.0, "above")
 
 
 def test_a_difference_of_one_seed_has_no_verdict() -> None:
     found = paired_difference([2.0], [1.0])
     assert isinstance(found, PairedDifference)
-    assert found.significant_side == ""
+    assert found.significant_direction == ""
     assert isnan(found.p_value)
 
 
 def test_holm_adjustment_is_scaled_and_monotonic() -> None:
-    assert adjust_by_holm([0.02, 0.01, 0.9, 0.03]) == pytest.approx([0.06, 0.04, 0.9, 0.06])
-    assert adjust_by_holm([0.6, 0.7]) == [1.0, 1.0]
-    found = adjust_by_holm([nan, 0.01])
+    assert adjust_p_values_by_holm([0.02, 0.01, 0.9, 0.03]) == pytest.approx([0.06, 0.04, 0.9, 0.06])
+    assert adjust_p_values_by_holm([0.6, 0.7]) == [1.0, 1.0]
+    found = adjust_p_values_by_holm([nan, 0.01])
     assert isnan(found[0])
     assert found[1] == 0.01
 
@@ -125,7 +125,7 @@ def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
 def test_rounds_to_target_interval_covers_the_evaluation_gap(
     ours: list[int], theirs: list[int], times: float, expected: tuple[float, ...]
 ) -> None:
-    found = compute_rounds_difference(
+    found = compute_extra_rounds_to_target(
         *([RoundsToTarget(n, evaluation_interval=10) for n in those] for those in (ours, theirs)), times
     )
     assert (found.mean, found.low, found.high, found.p_value) == pytest.approx(expected, nan_ok=True)
@@ -177,15 +177,17 @@ def test_log_rank_needs_two_seeds_and_overlapping_rounds() -> None:
 
 def test_median_is_the_round_by_which_half_reach_the_target() -> None:
     late = RoundsToTarget(50, censored=True)
-    assert compute_median_rounds([RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]) == RoundsToTarget(20)
-    assert compute_median_rounds([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
-    assert compute_median_rounds([RoundsToTarget(10), late, late]) == late
+    assert compute_median_rounds_to_target(
+        [RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]
+    ) == RoundsToTarget(20)
+    assert compute_median_rounds_to_target([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
+    assert compute_median_rounds_to_target([RoundsToTarget(10), late, late]) == late
 
 
 def test_a_band_is_the_interval_of_every_round() -> None:
     rounds = np.array([0, 10])
     values = [np.array([1.0, 5.0]), np.array([2.0, 5.0]), np.array([3.0, 5.0])]
-    found = compute_band([(rounds, one) for one in values])
+    found = compute_confidence_band([(rounds, one) for one in values])
     assert found.mean.tolist() == [2.0, 5.0]
     expected = t_interval([1.0, 2.0, 3.0])
     assert found.low[0] == pytest.approx(expected.low)
@@ -194,10 +196,10 @@ def test_a_band_is_the_interval_of_every_round() -> None:
 
 def test_finished_seed_stays_in_the_mean_unless_non_finite() -> None:
     long, short = (np.array([0, 1, 2]), np.array([1.0, 1.0, 4.0])), (np.array([0, 1]), np.array([3.0, 2.0]))
-    found = compute_band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
+    found = compute_confidence_band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
     assert found.count.tolist() == [3, 2, 2]
     assert found.mean.tolist() == [3.0, 1.5, 3.0]
-    assert compute_band([long, short], is_finished=False).count.tolist() == [
+    assert compute_confidence_band([long, short], is_finished=False).count.tolist() == [
         2,
         2,
         1,
@@ -206,11 +208,11 @@ def test_finished_seed_stays_in_the_mean_unless_non_finite() -> None:
 
 def test_long_curve_is_downsampled_to_bin_means() -> None:
     rounds = np.arange(1, 1001)
-    found = compute_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], max_points=10)
+    found = compute_confidence_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], max_points=10)
     assert len(found.rounds) == 10
     assert found.rounds[0] == pytest.approx(50.5)
     assert found.mean == pytest.approx(found.rounds + 1.0)
 
 
 def test_band_without_seeds_is_empty() -> None:
-    assert len(compute_band([]).rounds) == 0
+    assert len(compute_confidence_band([]).rounds) == 0

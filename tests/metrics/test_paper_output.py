@@ -13,13 +13,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.bands import compute_band
-from fedsim.analysis.comparison import ComparedRun, Comparison, build_tables
-from fedsim.analysis.figures import ForestPlot, Panel
+from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.comparison import ComparedRun, Comparison, build_comparison_tables
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import paired_difference
 from fedsim.analysis.paper_figure import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
-from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, find_significant_winner
+from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, find_significantly_best_strategy
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
@@ -52,7 +52,7 @@ CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 
 def test_winner_is_bold_if_it_beats_all_others_significantly(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR)
-    assert find_significant_winner(found, found.measures[0]) == "b&c"
+    assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
     assert as_tex(found).count(r"\mathbf{") == 1
     assert r"b\&c & $\mathbf{0.722} \pm 0.050$" in as_tex(found)
     assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
@@ -62,14 +62,14 @@ def test_insignificant_winner_is_not_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE)
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
-    assert find_significant_winner(found, found.measures[0]) is None
+    assert find_significantly_best_strategy(found, found.measures[0]) is None
     assert "mathbf" not in as_tex(found)
     assert "**" not in as_markdown(found)
 
 
 def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR, metric="test_loss")
-    assert find_significant_winner(found, found.measures[0]) == "fed_avg"
+    assert find_significantly_best_strategy(found, found.measures[0]) == "fed_avg"
     assert r"test loss $\downarrow$" in as_tex(found)
 
 
@@ -80,17 +80,19 @@ def test_rounding_error_gives_no_interval(tmp_path: Path) -> None:
 
 def test_table_shows_seed_counts_if_values_are_missing(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [0.5, 0.6, np.nan], "b": [0.5, 0.6, 0.7]})
-    table = build_tables(found)[0]
+    table = build_comparison_tables(found)[0]
     assert (table.header[2], [row[2] for row in table.rows]) == ("seeds", ["2/3", "3/3"])
     assert pd.read_csv(io.StringIO(as_csv(found)))["test_accuracy_seeds"].tolist() == [2, 3]
     assert found.table["test_accuracy_seeds"].tolist() == [2, 3]
-    assert "seeds" not in build_tables(compared(tmp_path / "all", CLEAR))[0].header
+    assert "seeds" not in build_comparison_tables(compared(tmp_path / "all", CLEAR))[0].header
 
 
 def test_initial_model_is_excluded_from_the_last_evaluations(tmp_path: Path) -> None:
     found = replace(compared(tmp_path, CLEAR), last=3)
     assert found.table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
-    assert re.search(r"\b1\b.*\b3\b", build_tables(found)[0].title)  # One evaluation is used, and three were requested.
+    assert re.search(
+        r"\b1\b.*\b3\b", build_comparison_tables(found)[0].title
+    )  # One evaluation is used, and three were requested.
 
 
 @pytest.mark.parametrize("metric", ["update_variance", "probe_variance.fedvarp", "probe_bias2.mifa"])
@@ -101,13 +103,13 @@ def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: s
 
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, {label: values[:1] for label, values in CLEAR.items()})
-    assert find_significant_winner(found, found.measures[0]) is None
+    assert find_significantly_best_strategy(found, found.measures[0]) is None
     assert "$0.7$" in as_tex(found)
 
 
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
-    assert find_significant_winner(found, found.measures[0]) == "b&c"
+    assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
     assert re.search(r"^mifa & -- &", as_tex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 
@@ -143,10 +145,10 @@ def test_the_latex_table_compiles_with_pdflatex(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout[-2000:]
 
 
-def panels(count: int = 1) -> list[Panel | ForestPlot]:
+def panels(count: int = 1) -> list[MetricSubplot | ForestPlot]:
     series = [(np.array([0, 1, 2]), np.array([0.1, level, 0.99])) for level in (0.5, 1.0)]
     return [
-        Panel("test accuracy", {"fedavg": compute_band(series).clip_to_range(0, 1)}, "test_accuracy")
+        MetricSubplot("test accuracy", {"fedavg": compute_confidence_band(series).clip_to_range(0, 1)}, "test_accuracy")
         for _ in range(count)
     ]
 
@@ -177,7 +179,7 @@ def test_the_same_input_gives_the_same_bytes(kind: str) -> None:
 
 def test_accuracy_band_is_clipped_to_0_and_1(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.5, 0.99, 0.999]})
-    raw = compute_band(found.series("test_accuracy", "fedavg"))
+    raw = compute_confidence_band(found.series("test_accuracy", "fedavg"))
     curve = found.curves("test_accuracy")["fedavg"]
     assert raw.high[-1] > 1
     assert (curve.high.max(), curve.mean.tolist()) == (1.0, raw.mean.tolist())
@@ -186,7 +188,7 @@ def test_accuracy_band_is_clipped_to_0_and_1(tmp_path: Path) -> None:
 
 def test_loss_band_is_clipped_at_0(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.01, 0.5, 3.0]}, metric="test_loss")
-    assert compute_band(found.series("test_loss", "fedavg")).low[-1] < 0
+    assert compute_confidence_band(found.series("test_loss", "fedavg")).low[-1] < 0
     assert found.curves("test_loss")["fedavg"].low[-1] == 0
 
 
@@ -195,9 +197,9 @@ def test_axes_show_whole_rounds_and_units() -> None:
 
     from fedsim.analysis.figures import draw_curves
 
-    one = compute_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
+    one = compute_confidence_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
     axes = Figure().add_subplot()
-    draw_curves(axes, Panel("clients that came", {"a": one}, "cohort_size"), ["a"])
+    draw_curves(axes, MetricSubplot("clients that came", {"a": one}, "cohort_size"), ["a"])
     assert axes.get_ylabel() == "clients"
     assert all(tick == int(tick) for tick in (*axes.get_xticks(), *axes.get_yticks()))
 

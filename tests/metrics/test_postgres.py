@@ -28,7 +28,7 @@ on_postgresql = pytest.mark.parametrize("address", ["postgresql"], indirect=True
 
 def settings(store: Store) -> tuple[str, ...]:
     """Return the statement, lock and connection timeouts that are in effect."""
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         shown = [connection.exec_driver_sql(f"SHOW {name}_timeout").scalar_one() for name in ("statement", "lock")]
         return *shown, connection.connection.driver_connection.info.get_parameters()["connect_timeout"]
 

@@ -267,7 +267,7 @@ def test_resumed_run_delivers_its_old_spool_first(
     before.close()
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        recorder.discard_after("a", 1)
+        recorder.discard_rounds_after("a", 1)
         emit_rounds(recorder, 2, 3)
     assert table(file) == expected(3)
 
@@ -288,7 +288,7 @@ def test_damaged_store_warns_once_and_spools_events(
     assert caplog.text.count("not a database") + caplog.text.count("malformed") == 1  # SQLite's own messages
     file.unlink()
     found: list[Event] = []
-    assert Spool(spool).deliver(found.extend) == 7
+    assert Spool(spool).deliver_buffered_events(found.extend) == 7
 
 
 def test_events_are_spooled_if_the_store_is_a_folder(
@@ -303,7 +303,7 @@ def test_events_are_spooled_if_the_store_is_a_folder(
 def test_events_are_spooled_if_the_store_is_newer(
     database: Callable[[], DatabaseSink], file: Path, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with Store(file) as store, store.writing() as connection:
+    with Store(file) as store, store.write_transaction() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 2")
     with Recorder([database()]) as recorder:
         recorder.emit(started())
@@ -315,7 +315,7 @@ def test_full_store_receives_spooled_events_later(file: Path, spool: Path, monke
     sink = DatabaseSink(file, spool)
     sink.write([started(), done(1)])
     store, _ = sink._shared.open_store()
-    with store.writing() as connection:
+    with store.write_transaction() as connection:
         connection.exec_driver_sql("PRAGMA max_page_count = 20")
     large = RoundDone(run="a", round=2, values={"train_loss": 0.5}, vectors={"v": np.zeros(100_000)})
     sink.write([large])
@@ -426,7 +426,7 @@ def test_flushed_events_survive_a_kill_exactly_once(
     release()
     with Recorder([database()]) as recorder:
         recorder.emit(started())
-        recorder.discard_after("a", 8)
+        recorder.discard_rounds_after("a", 8)
         emit_rounds(recorder, 9, 12)
     assert table(file) == expected(12)
     assert not spool.exists()

@@ -12,9 +12,9 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Event, MetricsConfig, RoundDone
-from fedsim.metrics.event_json import event_from_dict, to_json
+from fedsim.metrics.event_json import event_from_dict, event_to_json
 from fedsim.metrics.sinks import remote
-from fedsim.metrics.sinks.remote import HttpSink, parse_address, split_into_batches
+from fedsim.metrics.sinks.remote import HttpSink, parse_service_url, split_events_into_batches
 from tests.metrics.conftest import done, started
 
 
@@ -80,7 +80,7 @@ def url(service: Service) -> str:
 
 
 def texts(events: Sequence[Event]) -> list[str]:
-    return [to_json(event) for event in events]
+    return [event_to_json(event) for event in events]
 
 
 def test_events_arrive_complete_and_in_order(service: Service, spool: Path) -> None:
@@ -161,7 +161,7 @@ def test_spools_for_another_service_are_not_delivered(
 def test_large_batches_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote, "BATCH_BYTES", 1000)
     events = [done(round) for round in range(1, 101)]
-    cut = list(split_into_batches(events))
+    cut = list(split_events_into_batches(events))
     assert all(sum(map(len, batch)) <= 1000 for batch in cut)
     assert len(cut) > 5
     assert [text for batch in cut for text in batch] == texts(events)
@@ -188,7 +188,7 @@ def test_rejected_event_is_saved_and_the_others_arrive(
 )  # fmt: skip
 def test_invalid_service_address_is_rejected(address: str) -> None:
     with pytest.raises(ScenarioError, match=r"^metrics\.service: "):
-        parse_address(address)
+        parse_service_url(address)
 
 
 @pytest.mark.parametrize("address", ["http://lab:8080", "https://lab.example/fedsim/", "http://[::1]:8080"])

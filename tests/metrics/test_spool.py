@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.metrics import Event, Notice, RolledBack, RoundDone, RunEnded
-from fedsim.metrics.event_json import from_json, to_json
+from fedsim.metrics.event_json import event_from_json, event_to_json
 from fedsim.metrics.spool import EVENTS_PER_TRANSACTION, Spool
 from fedsim.store.database import Store
-from fedsim.store.sink import deliver_spool
+from fedsim.store.sink import write_spool_file_to_database
 from tests.metrics.conftest import done, started
 
 
@@ -31,7 +31,7 @@ def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> 
     spool.append(events[:3])
     spool.append(events[3:])
     found: list[Event] = []
-    assert spool.deliver(found.extend) == len(events)
+    assert spool.deliver_buffered_events(found.extend) == len(events)
     assert found == events
     assert not spool.has_undelivered_events
     assert not spool.path.exists()
@@ -39,7 +39,7 @@ def test_events_are_delivered_in_order_and_the_file_is_removed(spool: Spool) -> 
 
 def test_spool_without_a_file_is_empty(spool: Spool) -> None:
     assert not spool.has_undelivered_events
-    assert spool.deliver(lambda events: None) == 0
+    assert spool.deliver_buffered_events(lambda events: None) == 0
     assert not spool.path.exists()
 
 
@@ -53,8 +53,8 @@ def test_failed_delivery_continues_where_it_stopped(spool: Spool) -> None:
         found.extend(events)
 
     with pytest.raises(sqlite3.OperationalError):
-        spool.deliver(refuse_the_second)
-    assert spool.deliver(found.extend) == 2
+        spool.deliver_buffered_events(refuse_the_second)
+    assert spool.deliver_buffered_events(found.extend) == 2
     assert [event.round for event in found if isinstance(event, RoundDone)] == list(
         range(1, EVENTS_PER_TRANSACTION + 3)
     )
@@ -64,13 +64,13 @@ def test_another_process_delivers_an_abandoned_spool(spool: Spool) -> None:
     spool.append([started(), done(1)])
     spool.close()
     found: list[Event] = []
-    assert Spool(spool.path).deliver(found.extend) == 2
+    assert Spool(spool.path).deliver_buffered_events(found.extend) == 2
 
 
 def test_spool_of_a_running_run_is_not_delivered(spool: Spool, tmp_path: Path) -> None:
     spool.append([done(1)])
     with pytest.raises(BlockingIOError):
-        deliver_spool(spool.path, tmp_path / "fedsim.db")
+        write_spool_file_to_database(spool.path, tmp_path / "fedsim.db")
     assert spool.has_undelivered_events
 
 
@@ -83,7 +83,7 @@ def test_unfinished_last_line_is_removed(spool: Spool, tail: bytes) -> None:
     again = Spool(spool.path)
     again.append([done(2)])
     found: list[Event] = []
-    assert again.deliver(found.extend) == 2
+    assert again.deliver_buffered_events(found.extend) == 2
 
 
 def test_invalid_line_is_saved_and_the_rest_is_delivered(spool: Spool, caplog: pytest.LogCaptureFixture) -> None:
@@ -92,7 +92,7 @@ def test_invalid_line_is_saved_and_the_rest_is_delivered(spool: Spool, caplog: p
     with spool.path.open("ab") as file:
         file.write(b'{"event":"Nonsense"}\n')
     found: list[Event] = []
-    assert Spool(spool.path).deliver(found.extend) == 1
+    assert Spool(spool.path).deliver_buffered_events(found.extend) == 1
     assert spool.path.with_suffix(".unreadable").read_bytes() == b'{"event":"Nonsense"}\n'
     assert ".unreadable" in caplog.text
 
@@ -106,11 +106,11 @@ def test_delivering_a_spool_is_idempotent(store: Store, spool: Spool) -> None:
     spool.append([started(), done(1), done(2), RolledBack(run="a", round=1), done(2, train_loss=7.0)])
     content = spool.path.read_bytes()
     spool.close()
-    assert deliver_spool(spool.path, store) == 5
-    assert deliver_spool(spool.path, store) == 0
+    assert write_spool_file_to_database(spool.path, store) == 5
+    assert write_spool_file_to_database(spool.path, store) == 0
     before = store.values()
     spool.path.write_bytes(content)  # as after a kill between the store's commit and the file's removal
-    assert deliver_spool(spool.path, store) == 5
+    assert write_spool_file_to_database(spool.path, store) == 5
     assert store.values() == before == [("a", 1, "train_loss", 1.0), ("a", 2, "train_loss", 7.0)]
 
 
@@ -123,7 +123,7 @@ def test_killed_process_releases_its_lock(spool: Spool) -> None:
         "os.kill(os.getpid(), 9)\n"
     )
     assert subprocess.run([sys.executable, "-c", program, spool.path], timeout=60).returncode == -9
-    assert spool.deliver(lambda events: None) == 1
+    assert spool.deliver_buffered_events(lambda events: None) == 1
 
 
 finite = st.floats(allow_nan=False)
@@ -141,19 +141,19 @@ events = st.one_of(
 @pytest.mark.slow
 @given(events)
 def test_an_event_survives_json(event: Event) -> None:
-    assert from_json(to_json(event)) == event or "inf" in to_json(event)
+    assert event_from_json(event_to_json(event)) == event or "inf" in event_to_json(event)
 
 
 @pytest.mark.parametrize("value", [float("inf"), float("-inf"), float("nan")])
 def test_a_value_that_is_not_finite_survives_json(value: float) -> None:
-    back = from_json(to_json(done(1, train_loss=value)))
+    back = event_from_json(event_to_json(done(1, train_loss=value)))
     assert isinstance(back, RoundDone)
     np.testing.assert_equal(back.values["train_loss"], value)
 
 
 def test_vectors_survive_json() -> None:
     vector = np.array([[1.5, np.nan], [-0.0, np.inf]])
-    back = from_json(to_json(RoundDone(run="a", round=1, values={}, vectors={"v": vector})))
+    back = event_from_json(event_to_json(RoundDone(run="a", round=1, values={}, vectors={"v": vector})))
     assert isinstance(back, RoundDone)
     assert (back.vectors["v"].tobytes(), back.vectors["v"].shape) == (vector.tobytes(), (2, 2))
 
@@ -177,4 +177,4 @@ def test_vectors_survive_json() -> None:
 )
 def test_from_json_rejects_invalid_events(line: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        from_json(line)
+        event_from_json(line)

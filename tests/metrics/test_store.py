@@ -131,7 +131,7 @@ def test_reopened_store_has_its_rows(address: str) -> None:
 
 
 def test_a_newer_store_is_rejected(store: Store, address: str) -> None:
-    with store.writing() as connection:
+    with store.write_transaction() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 99")
     for create in (True, False):
         with pytest.raises(StoreError, match=r"\b99\b.*\b1\b"):
@@ -170,7 +170,7 @@ def test_reading_does_not_create_a_missing_store(tmp_path: Path) -> None:
 def test_full_database_keeps_its_rows(tmp_path: Path) -> None:
     with Store(tmp_path / "small.db") as store:
         store.write([started(), done(1)])
-        with store.writing() as connection:
+        with store.write_transaction() as connection:
             connection.exec_driver_sql("PRAGMA max_page_count = 20")
         with pytest.raises(OperationalError, match="full"):
             store.write([RoundDone(run="a", round=2, values={}, vectors={"v": np.zeros(100_000)})])
@@ -209,7 +209,7 @@ def test_a_password_is_never_shown() -> None:
 def test_readers_work_while_a_run_writes(tmp_path: Path) -> None:
     with Store(tmp_path / "x.db") as store:
         store.write([started(), done(1)])
-        with store.writing() as connection, Store(tmp_path / "x.db", create=False) as reader:
+        with store.write_transaction() as connection, Store(tmp_path / "x.db", create=False) as reader:
             connection.exec_driver_sql("DELETE FROM metrics")
             assert len(reader.values()) == 1
 
@@ -236,7 +236,7 @@ def test_a_server_that_dropped_its_connections_is_reached_again(postgres: str, a
     with Store(address) as store:
         store.write([started(), done(1)])
         if address == postgres:
-            with Store(address) as other, other.writing() as connection:
+            with Store(address) as other, other.write_transaction() as connection:
                 everybody = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
                 connection.exec_driver_sql(f"{everybody} AND backend_type = 'client backend'")
         store.write([done(2)])

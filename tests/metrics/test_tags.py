@@ -36,25 +36,25 @@ def test_deleting_a_run_removes_only_its_rows(store: Store) -> None:
         store.write([started(run), done(1, run), Notice(run=run, round=1, kind="x", text="y")], "0" * 16)
         add_tag(store, [run], "mine")
     delete_run_rows(store, ["a"])
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         for table in (schema.runs, schema.metrics, schema.notices, schema.senders, schema.tags):
             assert [row["run"] for row in connection.execute(table.select()).mappings()] == ["b"], table.name
 
 
 def test_old_store_gains_the_tags_table(address: str) -> None:
-    with Store(address) as store, store.writing() as connection:
+    with Store(address) as store, store.write_transaction() as connection:
         before = {c["name"] for name in ("runs", "metrics") for c in inspect(connection).get_columns(name)}
         schema.tags.drop(connection)
     with Store(address) as store:
         store.write([started("a")])
-        with store.writing() as connection:
+        with store.write_transaction() as connection:
             schema.tags.drop(connection)
     with Store(address, create=False) as store:
         assert read_tags(store) == {}
     with Store(address) as store:
         add_tag(store, ["a"], "best")
         assert read_tags(store) == {"a": {"best": ""}}
-        with store.reading() as connection:
+        with store.read_connection() as connection:
             now = {c["name"] for name in ("runs", "metrics") for c in inspect(connection).get_columns(name)}
     assert now == before
 

@@ -13,9 +13,9 @@ from torch import nn
 
 import fedsim
 from fedsim.backends.host import Host
-from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
+from fedsim.clients.evaluation_batch import choose_batch_size, measure_memory_per_example
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules import shared_frozen_weights
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
@@ -151,18 +151,18 @@ def test_a_forward_pass_that_writes_into_the_base_is_rejected_and_leaves_no_trac
     ids=["small images", "large inputs", "large outputs"],
 )
 def test_the_default_batch_counts_inputs_and_outputs(module, x, rows):
-    assert choose_batch_size(measure_example_bytes(module.eval(), x)) == rows
+    assert choose_batch_size(measure_memory_per_example(module.eval(), x)) == rows
 
 
 def test_tensors_that_do_not_grow_with_the_batch_are_not_counted():
     layer = nn.utils.parametrizations.weight_norm(nn.Linear(500, 400))
-    assert measure_example_bytes(layer, torch.ones(2, 500)) == 3 * 4 * 500
+    assert measure_memory_per_example(layer, torch.ones(2, 500)) == 3 * 4 * 500
 
 
 def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_release():
     scenario = load("s.yaml", ["model.name=./net.py:Wide"])
     new = build_experiment(scenario)
-    with accepting_stored_input(old_release=True):
+    with loading_saved_scenario(old_release=True):
         old = build_experiment(scenario)
     assert (new.evaluator.batch_size, new.trainer.kernel_choice.lane_size) == (42, 5)
     assert (old.evaluator.batch_size, old.trainer.kernel_choice.lane_size) == (512, 4096)

@@ -270,7 +270,7 @@ def test_roberta_accepts_two_tokens_fewer_than_it_has_positions(models, rows):
     from fedsim.models.pretrained.tokenizing import TextEncoder
 
     model = HuggingFace(path=models("roberta"), head="sequence_classification")
-    ids = TextEncoder(model, None).encode_inputs(["good " * 40]).ids
+    ids = TextEncoder(model, None).encode_classifier_inputs(["good " * 40]).ids
     assert len(ids[0]) == 30
     assert load_base(model.path, CLASSIFY)(torch.tensor(ids)).logits.shape == (1, 3)
     with pytest.raises(ScenarioError, match=r"data\.max_length.*30"):

@@ -15,7 +15,7 @@ from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build_layout, build_model
+from fedsim.models.modules.building import build_model, build_parameter_layout
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 
@@ -23,7 +23,7 @@ LARGE = Mlp(hidden=(300, 100))
 
 
 def tensors(config: Model, shape: tuple[int, ...] = (400,), seed: int = 1) -> dict[str, np.ndarray]:
-    layout = build_layout(build_model(config, shape, 10))
+    layout = build_parameter_layout(build_model(config, shape, 10))
     return layout.split_into_views(config.create_initial_parameters(layout, seed))
 
 
@@ -100,7 +100,7 @@ def test_schemes_draw_all_matrices_and_keep_scales() -> None:
 
 
 def test_glorot_is_also_called_xavier() -> None:
-    layout = build_layout(build_model(Linear(), (9,), 4))
+    layout = build_parameter_layout(build_model(Linear(), (9,), 4))
     assert np.array_equal(
         Linear(init="xavier").create_initial_parameters(layout, 1), Linear().create_initial_parameters(layout, 1)
     )
@@ -115,7 +115,7 @@ def test_normalization_starts_as_the_identity() -> None:
 
 
 def test_initial_parameters_depend_only_on_seed_and_node() -> None:
-    layout = build_layout(build_model(Linear(), (9,), 4))
+    layout = build_parameter_layout(build_model(Linear(), (9,), 4))
     first = Linear().create_initial_parameters(layout, 1, 5)
     torch.manual_seed(99)
     np.random.default_rng().random()

@@ -15,7 +15,7 @@ from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build_layout, build_model
+from fedsim.models.modules.building import build_model, build_parameter_layout
 from fedsim.models.modules.pooling import pool_and_relu
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
@@ -42,7 +42,7 @@ def test_a_model_has_the_published_number_of_parameters_and_one_logit_per_class(
     config: Model, shape: tuple[int, ...], size: int
 ) -> None:
     module = build_model(config, shape, 10)
-    assert build_layout(module).size == size
+    assert build_parameter_layout(module).size == size
     assert module(torch.zeros(3, *shape)).shape == (3, 10)
 
 
@@ -75,11 +75,11 @@ def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tupl
 
 def test_buffers_follow_parameters_unless_frozen() -> None:
     module = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
-    found = build_layout(module)
+    found = build_parameter_layout(module)
     assert (found.size, found.total_size, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
     assert found.buffers.names == ("1.running_mean", "1.running_var", "1.num_batches_tracked")
-    assert build_layout(module, "local").nbytes == 4 * 15
-    assert build_layout(module, "frozen").total_size == 15
+    assert build_parameter_layout(module, "local").nbytes == 4 * 15
+    assert build_parameter_layout(module, "frozen").total_size == 15
 
 
 def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:

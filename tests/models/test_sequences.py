@@ -12,7 +12,7 @@ from fedsim.core import Examples, LocalTrainingConfig, ScenarioError
 from fedsim.data import Partitioned
 from fedsim.engine.experiment.assembly import build_experiment as assemble
 from fedsim.models.embedding_gru import EmbeddingGru
-from fedsim.models.modules.building import build_layout, build_model
+from fedsim.models.modules.building import build_model, build_parameter_layout
 from fedsim.models.sequences import SequenceModel
 from fedsim.models.transformer_tiny import TransformerTiny
 from fedsim.scenario import from_dict
@@ -24,7 +24,7 @@ MODELS = [EmbeddingGru(embedding=3, hidden=5), TransformerTiny(width=8, heads=2,
 
 def filled(config: SequenceModel, length: int = 6, classes: int = 7) -> torch.nn.Module:
     module = build_model(config, (length,), classes)
-    start = config.create_initial_parameters(build_layout(module), 3)
+    start = config.create_initial_parameters(build_parameter_layout(module), 3)
     assert start is not None
     torch.nn.utils.vector_to_parameters(torch.from_numpy(start), module.parameters())
     return module

@@ -56,7 +56,7 @@ def test_listed_cohorts_are_returned_sorted() -> None:
 @pytest.mark.parametrize("kind", get_catalog().values(), ids=get_catalog())
 def test_built_in_processes_inherit_modulation_and_selection(kind: type[Participation]) -> None:
     assert kind.process is Participation.process
-    assert kind.build_base_process is not Participation.build_base_process
+    assert kind.build_unmodified_process is not Participation.build_unmodified_process
 
 
 @pytest.mark.parametrize(

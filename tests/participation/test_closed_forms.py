@@ -10,7 +10,7 @@ from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.full import Full
-from fedsim.participation.processes.groups import Group, Groups
+from fedsim.participation.processes.groups import ClientGroup, Groups
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.uniform import Uniform
@@ -223,7 +223,12 @@ def test_all_of_multiplies_the_probabilities_of_its_parts() -> None:
         Bernoulli(probabilities=0.3),
         Markov(probabilities=0.3, activation=0.5),
         Cyclic(probabilities=0.3, period=10),
-        Groups(groups=(Group(share=0.5, process=Full()), Group(share=0.5, process=Bernoulli(probabilities=0.1)))),
+        Groups(
+            groups=(
+                ClientGroup(share=0.5, process=Full()),
+                ClientGroup(share=0.5, process=Bernoulli(probabilities=0.1)),
+            )
+        ),
     ],
     ids=lambda config: config.kind,
 )

@@ -14,10 +14,10 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.config import Participation
 from fedsim.participation.fit import (
     AvailabilityMatrix,
-    fit_cyclic,
-    fit_markov,
-    fit_process,
-    fit_sine,
+    fit_cyclic_availability,
+    fit_markov_availability,
+    fit_process_to_trace,
+    fit_sine_availability,
     read_trace_availability,
     sample_availability,
 )
@@ -42,21 +42,23 @@ def write(path: Path, available: AvailabilityMatrix, round_s: int) -> str:
 
 
 def test_markov_fit_matches_hand_calculation() -> None:
-    result = fit_markov(np.array([[0, 1], [1, 1], [1, 0], [0, 1]], bool))
+    result = fit_markov_availability(np.array([[0, 1], [1, 1], [1, 0], [0, 1]], bool))
     # Clients return in 2 of 2 transitions from absence, and leave in 2 of 4 transitions from presence.
     assert isinstance(result.config, Markov)
     assert (result.config.activation, result.config.probabilities) == (1.0, pytest.approx(2 / 3))
 
 
 def test_fits_recover_generating_parameters() -> None:
-    chain = fit_markov(generate_trace(Markov(probabilities=0.3, activation=0.1)))
+    chain = fit_markov_availability(generate_trace(Markov(probabilities=0.3, activation=0.1)))
     assert isinstance(chain.config, Markov)
     assert abs(chain.config.probabilities - 0.3) < 4 * chain.errors["p"] < 0.1  # type: ignore[operator]
     assert abs(chain.config.activation - 0.1) < 4 * chain.errors["activation"] < 0.02
-    turns = fit_cyclic(generate_trace(Cyclic(probabilities=0.25, period=24)))
+    turns = fit_cyclic_availability(generate_trace(Cyclic(probabilities=0.25, period=24)))
     assert turns.config == Cyclic(probabilities=0.25, period=24)
     assert turns.errors == {"share of client-rounds that differ": 0.0}
-    swing = fit_sine(generate_trace(Bernoulli(probabilities=0.8, modulate=Sine(period=20, amplitude=0.3)), clients=400))
+    swing = fit_sine_availability(
+        generate_trace(Bernoulli(probabilities=0.8, modulate=Sine(period=20, amplitude=0.3)), clients=400)
+    )
     assert isinstance(swing.config, Bernoulli)
     assert isinstance(swing.config.modulate, Sine)
     assert swing.config.modulate.period == 20
@@ -101,8 +103,8 @@ def test_fit_command_rejects_invalid_arguments(arguments: list[str], expected_te
 def test_fit_rejects_unsuitable_trace_or_kind() -> None:
     always = np.ones((20, 3), bool)
     with pytest.raises(ScenarioError, match="--kind markov: "):
-        fit_markov(always)
+        fit_markov_availability(always)
     with pytest.raises(ScenarioError, match=r"markov, cyclic, sine.*'chain'"):
-        fit_process("chain", always)
+        fit_process_to_trace("chain", always)
     with pytest.raises(ScenarioError, match=r"--kind \w+: \d+ rounds"):
-        fit_cyclic(always[:3])
+        fit_cyclic_availability(always[:3])

@@ -18,7 +18,7 @@ from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.full import Full
-from fedsim.participation.processes.groups import Group, Groups
+from fedsim.participation.processes.groups import ClientGroup, Groups
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.outage import Outage
 from fedsim.participation.processes.schedule import Schedule
@@ -67,7 +67,12 @@ def groups_of(process: Participation, late: int, stay: int) -> Participation:
     return AllOf(
         processes=(
             process,
-            Groups(groups=(Group(share=0.5, process=half, joins_at=late, leaves_at=late + stay), Group(process=half))),
+            Groups(
+                groups=(
+                    ClientGroup(share=0.5, process=half, joins_at=late, leaves_at=late + stay),
+                    ClientGroup(process=half),
+                )
+            ),
         )
     )
 
@@ -149,7 +154,9 @@ def test_a_larger_probability_only_adds_rounds(seed: int, p: float, q: float, ro
 @settings(max_examples=20, deadline=None)
 def test_group_is_independent_of_other_groups(one: Participation, other: Participation, seed: int) -> None:
     def late(process: Participation) -> list[list[int]]:
-        groups = Groups(groups=(Group(size=N, process=process), Group(size=N, process=Bernoulli(probabilities=0.5))))
+        groups = Groups(
+            groups=(ClientGroup(size=N, process=process), ClientGroup(size=N, process=Bernoulli(probabilities=0.5)))
+        )
         whole = groups.process(EnvironmentInfo(seed, 2 * N))
         return [c[c >= N].tolist() for c in map(whole.cohort, range(1, 6))]
 
@@ -159,7 +166,11 @@ def test_group_is_independent_of_other_groups(one: Participation, other: Partici
 def test_equal_child_processes_draw_independently() -> None:
     half = Bernoulli(probabilities=0.5)
     world = EnvironmentInfo(1, 4000)
-    groups = Groups(groups=(Group(size=2000, process=half), Group(size=2000, process=half))).process(world).cohort(1)
+    groups = (
+        Groups(groups=(ClientGroup(size=2000, process=half), ClientGroup(size=2000, process=half)))
+        .process(world)
+        .cohort(1)
+    )
     first, second = groups[groups < 2000], groups[groups >= 2000] - 2000
     alone = half.process(EnvironmentInfo(1, 2000)).cohort(1)
     for a, b in ((first, second), (first, alone), (second, alone)):

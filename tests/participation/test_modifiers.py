@@ -25,14 +25,14 @@ from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.full import Full
-from fedsim.participation.processes.groups import Group, Groups
+from fedsim.participation.processes.groups import ClientGroup, Groups
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
 from fedsim.participation.resampling import (
-    freeze_per_run_draws,
+    freeze_run_level_randomness,
     get_independent_probabilities,
     is_independent_bernoulli,
     make_cohort_sampler,
@@ -97,7 +97,7 @@ def test_modulated_probabilities_match_closed_form(
 STAIRS = Staircase(period=20, low=0.2)
 DAYS = Cyclic(probabilities=0.5, period=20)
 SWINGS = Bernoulli(probabilities=0.5, modulate=Sine(amplitude=0.5))
-HALVES = Groups(groups=(Group(share=0.5, process=DAYS), Group(process=Bernoulli(probabilities=0.5))))
+HALVES = Groups(groups=(ClientGroup(share=0.5, process=DAYS), ClientGroup(process=Bernoulli(probabilities=0.5))))
 
 
 @pytest.mark.parametrize(
@@ -152,10 +152,14 @@ def test_probabilities_are_unknown_if_overlap_cannot_be_counted(config: Particip
 def test_modulation_factors_are_exact_and_at_most_one() -> None:
     one = Sine(period=20, amplitude=0.3)
     np.testing.assert_allclose(
-        [one.compute_factor(t) for t in range(1, 61)], [sine(t) for t in range(1, 61)], rtol=1e-14
+        [one.compute_probability_multiplier(t) for t in range(1, 61)], [sine(t) for t in range(1, 61)], rtol=1e-14
     )
-    assert all(0 <= Sine(period=p, amplitude=0.5).compute_factor(t) <= 1 for p in range(3, 40) for t in range(1, 80))
-    assert [Staircase(period=5, low=0.1).compute_factor(t) for t in range(1, 6)] == [1, 1, 1, 0.1, 0.1]
+    assert all(
+        0 <= Sine(period=p, amplitude=0.5).compute_probability_multiplier(t) <= 1
+        for p in range(3, 40)
+        for t in range(1, 80)
+    )
+    assert [Staircase(period=5, low=0.1).compute_probability_multiplier(t) for t in range(1, 6)] == [1, 1, 1, 0.1, 0.1]
 
 
 def test_modulation_keeps_clients_independent() -> None:
@@ -181,8 +185,8 @@ def test_interleaved_rejects_unknown_or_too_low_probabilities() -> None:
         Cyclic(probabilities=0.2, period=10, phase="turns", select=ClientSelection(size=5)),
         Groups(
             groups=(
-                Group(share=0.5, process=Full(select=ClientSelection(size=2))),
-                Group(process=Bernoulli(probabilities=0.2)),
+                ClientGroup(share=0.5, process=Full(select=ClientSelection(size=2))),
+                ClientGroup(process=Bernoulli(probabilities=0.2)),
             ),
             select=ClientSelection(size=5),
         ),
@@ -277,7 +281,9 @@ def test_resampling_preserves_modulation_and_selection() -> None:
     assert not is_independent_bernoulli(config)
     assert get_independent_probabilities(config, world) is None
     assert is_independent_bernoulli(Bernoulli(probabilities=0.5))
-    assert not is_independent_bernoulli(Groups(groups=(Group(process=Bernoulli(probabilities=0.5, modulate=Sine())),)))
+    assert not is_independent_bernoulli(
+        Groups(groups=(ClientGroup(process=Bernoulli(probabilities=0.5, modulate=Sine())),))
+    )
     drawn = make_cohort_sampler(config, world)
     assert max(len(drawn(1, k)) for k in range(20)) == 30
     assert np.mean([len(drawn(3, k)) for k in range(200)]) == pytest.approx(10, abs=1)
@@ -293,7 +299,9 @@ RANDOM_RATES = Bernoulli(probabilities=BetaProbabilities(a=0.3, b=0.3))
         AllOf(processes=(RANDOM_RATES, Full())),
         Separation(rounds=1, size=12, of=RANDOM_RATES),
         Groups(
-            groups=(Group(process=Separation(rounds=1, size=12, of=AllOf(processes=(RANDOM_RATES, RANDOM_RATES)))),)
+            groups=(
+                ClientGroup(process=Separation(rounds=1, size=12, of=AllOf(processes=(RANDOM_RATES, RANDOM_RATES)))),
+            )
         ),
     ],
     ids=lambda config: config.kind,
@@ -308,10 +316,10 @@ def test_resampled_cohorts_keep_participation_probabilities(config: Participatio
 
 def test_resampling_keeps_markov_chains_inside_separation() -> None:
     chain = Markov(probabilities=(0.3,) * 12)
-    groups = Groups(groups=(Group(process=AllOf(processes=(chain, Full()))),))
+    groups = Groups(groups=(ClientGroup(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
-    assert freeze_per_run_draws(config, EnvironmentInfo(1, 12)) == config
-    assert freeze_per_run_draws(groups, EnvironmentInfo(1, 12)) != groups
+    assert freeze_run_level_randomness(config, EnvironmentInfo(1, 12)) == config
+    assert freeze_run_level_randomness(groups, EnvironmentInfo(1, 12)) != groups
 
 
 def test_resampling_redraws_phase_of_cyclic_turns() -> None:
@@ -321,7 +329,7 @@ def test_resampling_redraws_phase_of_cyclic_turns() -> None:
 
 def test_resampling_keeps_random_walk_graph() -> None:
     walk, world = Walk(topology=Regular(degree=3)), EnvironmentInfo(1, 12)
-    again = freeze_per_run_draws(walk, world)
+    again = freeze_run_level_randomness(walk, world)
     assert isinstance(again, Walk)
     result, graph = again.topology.get_graph(EnvironmentInfo(2, 12), 0), walk.topology.get_graph(world, 0)
     assert (result.receivers.tolist(), result.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())

@@ -12,11 +12,15 @@ from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.schedules.report import bin_participation_gaps, build_table_rows, summarize_as_numbers
+from fedsim.participation.schedules.report import (
+    bin_participation_gaps,
+    build_schedule_statistics_table,
+    schedule_statistics_to_dict,
+)
 from fedsim.participation.schedules.statistics import (
     ScheduleSummary,
-    compute_label_correlations,
     compute_label_shares,
+    correlate_labels_with_participation,
     summarize_process,
 )
 
@@ -47,8 +51,8 @@ def test_ages_are_the_rounds_since_the_last_participation(summary: ScheduleSumma
 
 def test_streak_lengths_are_computed_from_transitions(summary: ScheduleSummary) -> None:
     assert (summary.num_stays, summary.num_departures, summary.num_returns) == (2, 3, 3)
-    assert summary.mean_presence_length == 5 / 3
-    assert summary.mean_absence_length == 11 / 3
+    assert summary.mean_participation_streak_rounds == 5 / 3
+    assert summary.mean_absence_streak_rounds == 11 / 3
 
 
 def test_small_heat_map_equals_participation_matrix(summary: ScheduleSummary) -> None:
@@ -102,15 +106,15 @@ def test_the_probability_of_an_empty_round_is_known_for_independent_clients() ->
 
 def test_streak_lengths_match_markov_chain() -> None:
     result = summarize_process(Markov(probabilities=0.4, activation=0.2).process(EnvironmentInfo(1, 3000)), 300)
-    assert result.mean_presence_length == pytest.approx(1 / 0.3, rel=0.01)
-    assert result.mean_absence_length == pytest.approx(1 / 0.2, rel=0.01)
+    assert result.mean_participation_streak_rounds == pytest.approx(1 / 0.3, rel=0.01)
+    assert result.mean_absence_streak_rounds == pytest.approx(1 / 0.2, rel=0.01)
 
 
 def test_label_correlations_match_hand_calculation() -> None:
     counts = np.array([[1, 0], [1, 0], [0, 1], [0, 0]])
     rates = np.array([0.5, 0.5, 0.1, 0.9])
-    np.testing.assert_allclose(compute_label_correlations(rates, counts), [1.0, -1.0])
-    assert np.isnan(compute_label_correlations(np.full(4, 0.3), counts)).all()
+    np.testing.assert_allclose(correlate_labels_with_participation(rates, counts), [1.0, -1.0])
+    assert np.isnan(correlate_labels_with_participation(np.full(4, 0.3), counts)).all()
 
 
 def test_label_shares_weigh_examples_by_participation() -> None:
@@ -120,11 +124,13 @@ def test_label_shares_weigh_examples_by_participation() -> None:
 
 
 def test_report_contains_counted_statistics(summary: ScheduleSummary) -> None:
-    known = summarize_as_numbers(summary, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), summary.participation_rates)
+    known = schedule_statistics_to_dict(
+        summary, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), summary.participation_rates
+    )
     assert (known["cohort_mean"], known["empty_rounds"], known["clients_never_seen"]) == (1.2, 1, 1)
     assert (known["gap_mean"], known["gap_median"], known["gap_max"]) == (pytest.approx(4 / 3), 1, 2)
     assert known["cohort_expected"] is None
-    text = {name: (expected, observed) for name, expected, observed in build_table_rows(known)}
+    text = {name: (expected, observed) for name, expected, observed in build_schedule_statistics_table(known)}
     assert text["cohort size"] == ("-", "1.2 (0 to 2)")
     assert text["empty rounds"] == ("-", "1 of 5")
     assert text["age, worst"] == ("", "5")
@@ -132,10 +138,10 @@ def test_report_contains_counted_statistics(summary: ScheduleSummary) -> None:
 
 
 def test_report_has_none_for_undefined_statistics() -> None:
-    known = summarize_as_numbers(summarize_process(Full().process(EnvironmentInfo(1, 2)), 1))
+    known = schedule_statistics_to_dict(summarize_process(Full().process(EnvironmentInfo(1, 2)), 1))
     assert known["gap_mean"] is None
     assert known["run_present_mean"] is None
-    assert build_table_rows(known)
+    assert build_schedule_statistics_table(known)
 
 
 def test_gap_bin_widths_double() -> None:

@@ -132,7 +132,7 @@ def test_invalid_row_is_reported_with_line(tmp_path: Path, rows: str, expected_t
 def test_tables_from_other_programs_are_read(tmp_path: Path, content: str) -> None:
     (tmp_path / "trace.csv").write_text(content)
     table = read_table(tmp_path / "trace.csv", ("client", "start_s", "end_s"))
-    table.raise_problems([])
+    table.raise_if_rows_invalid([])
     assert {name: column.tolist() for name, column in table.columns.items()} == {
         "client": [0, 1],
         "start_s": [0, 5],

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.graphs.topology import Complete, EdgeList, Regular
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.staircase import Staircase
-from fedsim.participation.processes.walk import STEPS_PER_BLOCK, Walk, WalkTransitions
+from fedsim.participation.processes.walk import STEPS_PER_BLOCK, RandomWalkTransitions, Walk
 from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict
 from fedsim.server import round_blocks
@@ -26,19 +26,19 @@ GRAPH = EdgeList(pairs=CHORD).draw(EnvironmentInfo(0, 5), 0)
 X = np.array([3, 1, 2, 1, 1]) / 8
 
 
-def dense(steps: WalkTransitions, rows: np.ndarray) -> np.ndarray:
+def dense(steps: RandomWalkTransitions, rows: np.ndarray) -> np.ndarray:
     """Convert per-neighbor transition probabilities to a dense matrix (clients, clients)."""
     matrix = np.zeros((5, 5))
     np.add.at(matrix, (np.arange(5)[:, None], steps.neighbors), rows)
     return matrix
 
 
-def kernel(steps: WalkTransitions, x: np.ndarray) -> np.ndarray:
+def kernel(steps: RandomWalkTransitions, x: np.ndarray) -> np.ndarray:
     return dense(steps, steps.compute_move_probabilities(np.broadcast_to(x, (5, 5)), np.arange(5)))
 
 
 def test_transitions_match_metropolis_walk_with_self_repellence() -> None:
-    steps = WalkTransitions(GRAPH, 1.0)
+    steps = RandomWalkTransitions(GRAPH, 1.0)
     np.testing.assert_allclose(dense(steps, steps.base_probabilities)[0], [0, 1 / 3, 1 / 3, 0, 1 / 3], atol=1e-15)
     np.testing.assert_allclose(kernel(steps, X)[0], [0, 0.4, 0.2, 0, 0.4], atol=1e-15)
     np.testing.assert_allclose(dense(steps, steps.base_probabilities)[3], [0, 0, 1 / 3, 1 / 6, 1 / 2], atol=1e-15)
@@ -46,7 +46,7 @@ def test_transitions_match_metropolis_walk_with_self_repellence() -> None:
 
 @pytest.mark.parametrize("alpha", [0.0, 1.0, 5.0])
 def test_transitions_satisfy_detailed_balance(alpha: float) -> None:
-    steps = WalkTransitions(GRAPH, alpha)
+    steps = RandomWalkTransitions(GRAPH, alpha)
     r = (X * 5) ** -alpha
     pi = r * (dense(steps, steps.base_probabilities) @ r)
     flow = (pi / pi.sum())[:, None] * kernel(steps, X)
@@ -54,24 +54,26 @@ def test_transitions_satisfy_detailed_balance(alpha: float) -> None:
 
 
 def test_large_alpha_does_not_overflow() -> None:
-    rows = WalkTransitions(GRAPH, 1e5).compute_move_probabilities(np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5))
+    rows = RandomWalkTransitions(GRAPH, 1e5).compute_move_probabilities(
+        np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5)
+    )
     np.testing.assert_allclose(rows.sum(axis=1), 1.0)
     np.testing.assert_allclose(rows[0], [0.5, 0, 0.5, 0], atol=1e-15)
 
 
 def spread(alpha: float, runs: int, rounds: int) -> float:
     """Return the number of rounds times the total variance of the visit frequencies over many walks, with gamma 1."""
-    steps, rng = WalkTransitions(GRAPH, alpha), np.random.default_rng(int(alpha))
+    steps, rng = RandomWalkTransitions(GRAPH, alpha), np.random.default_rng(int(alpha))
     x, at, everyone = np.full((runs, 5), 0.2), rng.integers(5, size=runs), np.arange(runs)
     for n in range(1, rounds + 1):
-        at = steps.move_tokens(x, at, rng.random(runs))
+        at = steps.move_walkers(x, at, rng.random(runs))
         x *= 1 - 1 / (n + 1)
         x[everyone, at] += 1 / (n + 1)
     return float(rounds * np.trace(np.cov(x.T)))
 
 
 def theory(alpha: float) -> float:
-    steps = WalkTransitions(GRAPH, alpha)
+    steps = RandomWalkTransitions(GRAPH, alpha)
     values = np.sort(np.linalg.eigvalsh(dense(steps, steps.base_probabilities)))[:-1]
     return float(((1 + values) / (1 - values) / (2 * alpha * (1 + values) + 1)).sum() / 5)
 
@@ -93,7 +95,7 @@ def test_walk_matches_reference_recursion() -> None:
     x, (at,) = np.full(5, 0.2), process.state(0)[1]
     for round in range(1, 200):
         (visited,) = process.cohort(round)
-        row = kernel(WalkTransitions(GRAPH, 2.0), x)[at]
+        row = kernel(RandomWalkTransitions(GRAPH, 2.0), x)[at]
         assert row[visited] > 0
         x, at = x + (np.eye(5)[visited] - x) / (round + 1), visited
         np.testing.assert_allclose(process.state(round)[0], x, atol=1e-13)
@@ -151,13 +153,13 @@ def test_blocks_of_rounds_on_workers_match_serial_run(tmp_path: Path, monkeypatc
     """Workers run the 40 rounds in two blocks, with the same metrics and checkpoints as a serial run."""
     messages: list[str] = []
     monkeypatch.setattr(round_blocks, "TARGET_BLOCK_S", 1e9)
-    original = HostedGrid.call_nodes
+    original = WorkerPoolGrid.call_nodes
 
     def call_nodes(self: Any, method: str, arguments: Any) -> Any:
         messages.append(method)
         return original(self, method, arguments)
 
-    monkeypatch.setattr(HostedGrid, "call_nodes", call_nodes)
+    monkeypatch.setattr(WorkerPoolGrid, "call_nodes", call_nodes)
     alone = fedsim.run(SCENARIO | {"engine": {"kind": "serial"}}, out=tmp_path / "alone")
     saved = {"engine": {"kind": "processes", "hosts": 2}, "checkpoint": {"every": 10}}
     blocks = fedsim.run(SCENARIO | saved, out=tmp_path / "blocks")

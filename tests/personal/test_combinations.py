@@ -5,13 +5,13 @@ import pytest
 
 from fedsim import compression, strategies
 from fedsim.api import read
-from fedsim.clients.personal.selection import assign_tensor_roles
+from fedsim.clients.personal.selection import assign_shared_private_or_frozen
 from fedsim.core.personal import get_catalog
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.capacity import estimate_client_state
+from fedsim.engine.run.capacity import estimate_client_state_size
 from fedsim.models import get_catalog as list_models
-from fedsim.models.modules.building import build_layout
 from fedsim.models.modules.building import build_model as build_module
+from fedsim.models.modules.building import build_parameter_layout
 from tests.personal.scenarios import METHODS, digits, read_client_models, read_metric, run_file
 
 BERNOULLI = {"kind": "bernoulli", "probabilities": 0.7}
@@ -80,18 +80,22 @@ def test_the_catalog_lists_all_methods():
 )
 def test_default_private_layers_of_built_in_models(name, shape, head, normalization):
     module = build_module(list_models()[name](), shape, 3)
-    whole = build_layout(module)
-    fedper, lg = (assign_tensor_roles(module, whole, get_catalog()[method]()) for method in ("fedper", "lg"))
+    whole = build_parameter_layout(module)
+    fedper, lg = (
+        assign_shared_private_or_frozen(module, whole, get_catalog()[method]()) for method in ("fedper", "lg")
+    )
     assert fedper.private.names == lg.shared.names == head
     if normalization:
-        assert len(assign_tensor_roles(module, whole, get_catalog()["fedbn"]()).private.names) == normalization
+        assert (
+            len(assign_shared_private_or_frozen(module, whole, get_catalog()["fedbn"]()).private.names) == normalization
+        )
 
 
 @pytest.mark.parametrize(("method", "entries"), [("fedper", 70), ("ditto", 460), ("apfl", 461)])
 def test_plan_counts_the_state_of_the_clients_that_are_seen(method, entries, tmp_path):
     scenario = digits(method, participation={"kind": "bernoulli", "probabilities": 0.1}, strategy={"name": "mifa"})
     experiment = build_experiment(read(scenario, {}))
-    need = estimate_client_state(experiment, tmp_path)
+    need = estimate_client_state_size(experiment, tmp_path)
     assert need.bytes_per_client == 4 * (entries + experiment.trainer.layout.size)
     assert need.num_clients == np.ceil(6 * (1 - 0.9**3))
 
@@ -107,4 +111,7 @@ def test_only_clients_that_took_part_are_stored(tmp_path):
     [("fedper", 2), ({"method": "fedrep", "head_steps": 5}, 7), ("ditto", 4), ("apfl", 4), ("pfedme", 10)],
 )
 def test_the_virtual_clock_counts_the_extra_gradients(personal, gradients):
-    assert build_experiment(read(digits(personal), {})).create_environment().local_steps.tolist() == [gradients] * 6
+    assert (
+        build_experiment(read(digits(personal), {})).create_participation_simulator().local_steps.tolist()
+        == [gradients] * 6
+    )

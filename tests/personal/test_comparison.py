@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.frames import open_for_reading
-from fedsim.analysis.per_client import CLIENT_SCORE_PLOTS, describe_client_scores
+from fedsim.analysis.frames import open_database_for_reading
+from fedsim.analysis.per_client import CLIENT_SCORE_PLOTS, build_client_score_plot_data
 from fedsim.analysis.report import build_report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name
-from fedsim.study.personal_variants import add_personal_variants
-from fedsim.study.strategies import get_compared_entries, load_with_strategies
+from fedsim.study.personal_variants import add_personalization_variants
+from fedsim.study.strategies import get_compared_methods_by_label, load_scenario_with_strategies
 
 SCENARIO = {
     "name": "case",
@@ -59,11 +59,11 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     deciles = [[one[f"personal_accuracy_p{k}"] for k in range(1, 11)] for one in finals["finetune"]]
     assert curve.mean == pytest.approx(np.mean(deciles, axis=0))
     assert curve.rounds == pytest.approx(np.linspace(0.4, 0.9, 20).reshape(10, 2).mean(axis=1))
-    with open_for_reading(found.entries[0].outcome.summary["store"]) as store:
+    with open_database_for_reading(found.entries[0].outcome.summary["store"]) as store:
         shown = build_report(store, store.runs())
         assert [panel.x_axis for panel in shown.panels[-3:]] == AXES
-        assert [len(seeds) for seeds in shown.compute_final_values("personal_accuracy_mean")] == [2] * 4
-        assert sorted(len(seeds) for seeds in shown.compute_final_values("test_accuracy")) == [0, 0, 2, 2]
+        assert [len(seeds) for seeds in shown.compute_final_metric_values("personal_accuracy_mean")] == [2] * 4
+        assert sorted(len(seeds) for seeds in shown.compute_final_metric_values("test_accuracy")) == [0, 0, 2, 2]
 
 
 @pytest.mark.slow
@@ -72,7 +72,7 @@ def test_tuning_ranks_by_the_personal_models():
     tune = {"tune": {"client.lr": [1e-6, 0.3]}, "tune_seeds": 1}
     found = fedsim.compare("s.yaml", variants, seeds=1, parallel=1, evaluate__clients="all", **tune)
     assert found.tuning.metric == "personal_accuracy_mean"
-    assert [one.values["client.lr"] for one in found.tuning.best_by_method.values()] == [0.3, 0.3]
+    assert [one.values["client.lr"] for one in found.tuning.best_settings_by_method.values()] == [0.3, 0.3]
 
 
 @pytest.mark.parametrize("methods", ["fedpr", "ditto:mu=1", "finetune:steps=1", "fedper:private"])
@@ -82,9 +82,11 @@ def test_a_wrong_method_is_rejected(methods, capsys):
 
 
 def test_the_scenarios_own_method_keeps_its_options_and_the_first_entry_is_global():
-    lines, overrides = add_personal_variants("s.yaml", None, "fedper,lg", ["personal={method: fedper, private: [a]}"])
-    scenario = load_with_strategies("s.yaml", lines, overrides)
-    entries = get_compared_entries(scenario)
+    lines, overrides = add_personalization_variants(
+        "s.yaml", None, "fedper,lg", ["personal={method: fedper, private: [a]}"]
+    )
+    scenario = load_scenario_with_strategies("s.yaml", lines, overrides)
+    entries = get_compared_methods_by_label(scenario)
     assert scenario.personal is None
     assert [entries[name].scenario.personal.private for name in ("fedper", "lg", "local")] == [("a",), None, None]
 
@@ -101,9 +103,9 @@ def test_the_terminal_shows_no_deciles_of_an_incomplete_global_model(method, sho
 
 def test_the_curves_of_one_run_agree_with_its_metrics():
     run = fedsim.run("s.yaml", personal={"method": "fedper"}, evaluate={"clients": "all", "last_seen": True})
-    with open_for_reading(run.store) as store:
-        found = describe_client_scores(store, run.summary["run"])
-        assert describe_client_scores(store, "another run")["views"] == []
+    with open_database_for_reading(run.store) as store:
+        found = build_client_score_plot_data(store, run.summary["run"])
+        assert build_client_score_plot_data(store, "another run")["views"] == []
     assert (found["round"], found["metric"]) == (4, "accuracy")
     distribution, _, absence = found["views"]
     for curve in distribution["curves"]:

@@ -9,10 +9,10 @@ import torch
 
 import fedsim
 import fedsim.strategies
-from fedsim.analysis.per_client import read_final_scores
+from fedsim.analysis.per_client import read_final_client_scores
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.capacity import estimate_client_state
+from fedsim.engine.run.capacity import estimate_client_state_size
 from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import full_except
@@ -107,7 +107,7 @@ def compute_accuracy(scenario, params, client):
 
 
 def read_values(run, kind):
-    (scores,) = read_final_scores([run])
+    (scores,) = read_final_client_scores([run])
     return scores.values[kind]
 
 
@@ -206,7 +206,7 @@ def test_held_out_clients_are_part_of_the_runs_identity_and_last_seen_models_are
         from_dict(SCENARIO, changes) for changes in ([], ["evaluate.held_out=0.5"], ["evaluate.last_seen=true"])
     )
     assert scenario_hash(plain) == scenario_hash(last_seen) != scenario_hash(held_out)
-    assert estimate_client_state(build_experiment(last_seen), Path()).bytes_per_client == 4 * (65 * 8 + 9 * 10)
+    assert estimate_client_state_size(build_experiment(last_seen), Path()).bytes_per_client == 4 * (65 * 8 + 9 * 10)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.plugins.reference import PluginRef, resolve_object, resolve_reference
+from fedsim.plugins.reference import PluginRef, build_plugin_ref_from_object, resolve_reference
 
 NET = """
 import json
@@ -155,7 +155,7 @@ def test_an_imported_package_is_sent_whole(registry: Path, monkeypatch: pytest.M
         {"plain/__init__.py": "from plain import part\n\ndef f():\n    return part.x", "plain/part.py": "x = 3"},
     )
     monkeypatch.syspath_prepend(registry)
-    plugin_ref = resolve_object(importlib.import_module("plain").f)
+    plugin_ref = build_plugin_ref_from_object(importlib.import_module("plain").f)
     for name in ("plain", "plain.part"):
         sys.modules.pop(name)
     assert evaluate_in_new_process(plugin_ref, "thing.target()", registry) == "3"

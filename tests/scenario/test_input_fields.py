@@ -18,14 +18,14 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import EnvironmentInfo, personal
 from fedsim.core.config import inputs as reading
-from fedsim.core.config.inputs import get_input_marker
+from fedsim.core.config.inputs import get_input_path_marker
 from fedsim.engine.experiment import build_experiment
-from fedsim.participation.buffered.file import write_arrivals
+from fedsim.participation.buffered.file import write_arrival_schedule
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, hash_input_files, load, scenario_hash
 from fedsim.scenario.raw import read_scenario
-from fedsim.scenario.tree import to_plain_value
+from fedsim.scenario.tree import yaml_node_to_python_value
 from fedsim.scenario.types import get_allowed_values, get_config_keys
 
 NON_INPUT_FIELDS = {
@@ -112,7 +112,7 @@ def test_every_string_field_is_marked_as_input_or_listed_as_exempt() -> None:
         (cls.__name__, name)
         for cls in ALL
         for name, key in get_config_keys(cls).items()
-        if get_input_marker(key.annotation)
+        if get_input_path_marker(key.annotation)
     }
     mappings = {
         ("RayEngine", "resources"),
@@ -199,7 +199,7 @@ def schedule(folder: Path, version: int) -> None:
 
 def arrivals(folder: Path, version: int) -> None:
     listed = from_dict(BASE | {"server": {"kind": "buffered", "arrivals": [[[0, 0]], [[1 + version, 0]]]}})
-    write_arrivals(folder / "in.npz", build_experiment(listed).arrival_schedule, 2)
+    write_arrival_schedule(folder / "in.npz", build_experiment(listed).update_arrival_schedule, 2)
 
 
 def edges(folder: Path, version: int) -> None:
@@ -331,7 +331,7 @@ def test_study_paths_in_base_file_are_relative_to_base(tmp_path: Path) -> None:
     moved = STUDY.replace("./", f"{tmp_path}/base/").replace("in.npz", f"{tmp_path}/base/in.npz")
     tree = read_scenario(tmp_path / "s.yaml", ()).tree
     assert tree is not None
-    assert to_plain_value(tree) == BASE | yaml.safe_load(moved)
+    assert yaml_node_to_python_value(tree) == BASE | yaml.safe_load(moved)
 
 
 @pytest.mark.parametrize("beside", ["own", "base"])

@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.scenario import dump, expand_sweep, from_dict, get_value_sources, json_schema, load, scenario_hash
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.strategies import get_compared_entries, load_with_strategies
+from fedsim.study.strategies import get_compared_methods_by_label, load_scenario_with_strategies
 
 BASE: dict[str, Any] = {"name": "x", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
 SECTIONS = [
@@ -68,7 +68,9 @@ def test_strategy_options_and_variants_accept_normalize() -> None:
         {"name": "fedavg", "normalise": "population", "rounds": 3},
         {"name": "mine", "strategy.normalise": "population"},
     ]
-    result, expected = (get_compared_entries(load_with_strategies(BASE, one, [])) for one in (american(lines), lines))
+    result, expected = (
+        get_compared_methods_by_label(load_scenario_with_strategies(BASE, one, [])) for one in (american(lines), lines)
+    )
     assert list(result) == list(expected)
     assert result[lines[0]] == FedAvg(normalise="population")
     assert result["mine"].scenario == expected["mine"].scenario

@@ -11,7 +11,11 @@ from jsonschema import Draft7Validator
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, json_schema, load, override, to_mapping
 from fedsim.study.compare import compare
-from fedsim.study.strategies import append_variants, get_compared_entries, load_with_strategies
+from fedsim.study.strategies import (
+    append_scenario_variants,
+    get_compared_methods_by_label,
+    load_scenario_with_strategies,
+)
 
 SCENARIO: dict[str, Any] = {
     "name": "noisy",
@@ -37,7 +41,7 @@ SLOW = {"client": {"local_steps": 8}}
 
 
 def test_a_variant_is_the_scenario_with_some_keys_changed() -> None:
-    lines = get_compared_entries(from_dict(SCENARIO))
+    lines = get_compared_methods_by_label(from_dict(SCENARIO))
     assert list(lines) == ["fedavg", "slow", "mifa", "all, x10"]
     slow, fast = lines["slow"].scenario, lines["all, x10"].scenario
     assert (slow.client.lr, slow.client.local_steps, slow.strategy.beta) == (0.05, 2, 0.3)
@@ -55,31 +59,31 @@ def test_a_variant_is_the_scenario_with_some_keys_changed() -> None:
 )
 def test_strategy_entry_can_override_scenario_keys(line: dict[str, Any], name: str) -> None:
     scenario = from_dict(SCENARIO | {"compare": [*SCENARIO["compare"], line]})
-    result = get_compared_entries(scenario)[name].scenario
+    result = get_compared_methods_by_label(scenario)[name].scenario
     assert (result.strategy.name, result.client.lr, result.client.local_steps) == (line["name"], 0.05, 2)
     assert getattr(result.strategy, "beta", None) == line.get("beta")
     assert Draft7Validator(json_schema()).is_valid(SCENARIO | {"compare": [line]})
-    (alone,) = get_compared_entries(load_with_strategies(SCENARIO, [line], [])).values()
+    (alone,) = get_compared_methods_by_label(load_scenario_with_strategies(SCENARIO, [line], [])).values()
     assert (alone.scenario.strategy, alone.scenario.client) == (result.strategy, result.client)
 
 
 def test_entries_of_same_strategy_are_labeled_by_their_overrides() -> None:
     rule = {"name": "fedstale", "beta": 0.3}
     listed = [rule, rule | {"client": {"lr": 0.05}}, rule | {"client": {"lr": 0.01}}]
-    lines = get_compared_entries(from_dict(SCENARIO | {"compare": listed}))
+    lines = get_compared_methods_by_label(from_dict(SCENARIO | {"compare": listed}))
     assert list(lines) == ["fedstale:beta=0.3", "fedstale:beta=0.3:client.lr=0.05", "fedstale:beta=0.3:client.lr=0.01"]
 
 
 def test_command_line_strategy_can_override_scenario_keys() -> None:
-    own = append_variants(SCENARIO, "mifa,fedvarp:client.lr=0.05", ["fedstale:beta=0.1,client.lr=0.05"], [])
-    lines = get_compared_entries(load_with_strategies(SCENARIO, own, []))
+    own = append_scenario_variants(SCENARIO, "mifa,fedvarp:client.lr=0.05", ["fedstale:beta=0.1,client.lr=0.05"], [])
+    lines = get_compared_methods_by_label(load_scenario_with_strategies(SCENARIO, own, []))
     assert list(lines) == ["mifa", "fedvarp:client.lr=0.05", "fedstale:beta=0.1:client.lr=0.05"]
     assert [one.scenario.client.lr for one in [*lines.values()][1:]] == [0.05, 0.05]
 
 
 def test_overrides_apply_to_variants_and_dump_omits_variants() -> None:
     scenario = override(from_dict(SCENARIO), ["client.local_steps=7"])
-    assert get_compared_entries(scenario)["slow"].scenario.client.local_steps == 7
+    assert get_compared_methods_by_label(scenario)["slow"].scenario.client.local_steps == 7
     assert [one["name"] for one in to_mapping(scenario)["compare"]] == ["fedavg", "mifa"]
 
 
@@ -109,29 +113,37 @@ def test_invalid_variant_is_reported_with_key(line: dict[str, Any], expected_tex
 
 @pytest.mark.parametrize("name", ["lr:high", "fedavg:lr", "K: 5", "slow"])
 def test_variant_name_may_contain_colon(name: str) -> None:
-    lines = get_compared_entries(from_dict(SCENARIO | {"compare": [{"name": name, "client": {"lr": 0.1}}]}))
+    lines = get_compared_methods_by_label(from_dict(SCENARIO | {"compare": [{"name": name, "client": {"lr": 0.1}}]}))
     assert lines[name].scenario.strategy.name == "fedstale"
 
 
 @pytest.mark.parametrize("word", ["foo", "fedvapr"])
 def test_unknown_strategy_or_key_on_command_line_is_rejected(word: str) -> None:
     with pytest.raises(ScenarioError, match=f"--strategies: .*'{word}'"):
-        load_with_strategies(SCENARIO, f"fedavg,{word}:client.lr=0.05", [])
+        load_scenario_with_strategies(SCENARIO, f"fedavg,{word}:client.lr=0.05", [])
     with pytest.raises(ScenarioError, match="--variant few: nope: "):
-        append_variants(SCENARIO, None, ["few:nope=1"], [])
+        append_scenario_variants(SCENARIO, None, ["few:nope=1"], [])
 
 
 def test_command_line_variants_follow_file_entries(tmp_path: Path) -> None:
     given = ["x2:client.lr=0.2,client.local_steps=1", "two, three:strategy={name: mifa}"]
-    lines = get_compared_entries(load_with_strategies(SCENARIO, append_variants(SCENARIO, None, given, []), []))
+    lines = get_compared_methods_by_label(
+        load_scenario_with_strategies(SCENARIO, append_scenario_variants(SCENARIO, None, given, []), [])
+    )
     assert list(lines) == ["fedavg", "slow", "mifa", "all, x10", "x2", "two, three"]
     own = {key: value for key, value in SCENARIO.items() if key != "compare"}
-    assert list(get_compared_entries(load_with_strategies(own, append_variants(own, None, given, []), [])))[1:] == [
+    assert list(
+        get_compared_methods_by_label(
+            load_scenario_with_strategies(own, append_scenario_variants(own, None, given, []), [])
+        )
+    )[1:] == [
         "x2",
         "two, three",
     ]
     assert list(
-        get_compared_entries(load_with_strategies(own, append_variants(own, "fedavg,mifa", given[:1], []), []))
+        get_compared_methods_by_label(
+            load_scenario_with_strategies(own, append_scenario_variants(own, "fedavg,mifa", given[:1], []), [])
+        )
     ) == [
         "fedavg",
         "mifa",
@@ -139,7 +151,7 @@ def test_command_line_variants_follow_file_entries(tmp_path: Path) -> None:
     ]
     for wrong in ("x2", "x2:client.lr", ":client.lr=1"):
         with pytest.raises(ScenarioError, match="--variant"):
-            append_variants(own, None, [wrong], [])
+            append_scenario_variants(own, None, [wrong], [])
 
 
 @pytest.mark.slow
@@ -149,7 +161,7 @@ def test_comparison_runs_variants_and_marks_differences(tmp_path: Path) -> None:
     assert result.exit_code == 0
     assert [entry.label for entry in result.entries[:4]] == ["fedavg", "slow", "mifa", "all, x10"]
     assert result.difference_notes == {"all, x10": "different participants"}
-    assert result.format_label("all, x10") == "all, x10 [different participants]"
+    assert result.format_strategy_label("all, x10") == "all, x10 [different participants]"
     again = compare(from_dict(SCENARIO), seeds=2, out=tmp_path / "all", parallel=1)
     assert all(entry.outcome.was_reused for entry in again.entries)
 
@@ -186,16 +198,16 @@ def test_entry_is_marked_by_how_its_runs_differ(
 
 
 def test_command_line_variant_error_names_the_variant() -> None:
-    lines = append_variants(SCENARIO, "fedavg", ["half:client.lrx=0.1"], [])
+    lines = append_scenario_variants(SCENARIO, "fedavg", ["half:client.lrx=0.1"], [])
     with pytest.raises(ScenarioError) as error:
-        load_with_strategies(SCENARIO, lines, [])
+        load_scenario_with_strategies(SCENARIO, lines, [])
     assert str(error.value).startswith("--variant half: client.lrx: unknown key")
 
 
 def test_each_error_names_its_variant() -> None:
-    lines = append_variants(SCENARIO, "fedavg", ["a:client.lr=0.01", "b:clint.lr=3", "c:client.lr=-1"], [])
+    lines = append_scenario_variants(SCENARIO, "fedavg", ["a:client.lr=0.01", "b:clint.lr=3", "c:client.lr=-1"], [])
     with pytest.raises(ScenarioError) as error:
-        load_with_strategies(SCENARIO, lines, [])
+        load_scenario_with_strategies(SCENARIO, lines, [])
     assert [line[:23] for line in str(error.value).splitlines()] == [
         "--variant b: clint.lr: ",
         "--variant c: client.lr:",

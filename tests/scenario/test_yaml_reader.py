@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedsim.scenario.tree import find_nearest_node, to_plain_value
+from fedsim.scenario.tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 from fedsim.scenario.yaml_reader import MAX_BYTES, parse_document, parse_scalar
 
 
@@ -37,7 +37,7 @@ def test_unquoted_scalars_follow_yaml_1_2_core_schema(text: str, value: object) 
 
 
 def test_quoted_scalars_are_strings() -> None:
-    assert to_plain_value(parse_document(b"a: '3'\nb: \"true\"\nc: |\n  1\nd: !!str 3\n", "f").root) == {  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(parse_document(b"a: '3'\nb: \"true\"\nc: |\n  1\nd: !!str 3\n", "f").root) == {  # type: ignore[arg-type]
         "a": "3",
         "b": "true",
         "c": "1\n",
@@ -48,25 +48,25 @@ def test_quoted_scalars_are_strings() -> None:
 def test_values_record_line_and_column() -> None:
     document = parse_document("é: 1\nb:\n  - x\n  - {c: 2}\n".encode(), "f.yaml")
     assert document.root is not None
-    places = [find_nearest_node(document.root, path).location for path in (["é"], ["b", "0"], ["b", "1", "c"])]
+    places = [find_yaml_node_or_ancestor(document.root, path).location for path in (["é"], ["b", "0"], ["b", "1", "c"])]
     assert [(place.line, place.column) for place in places] == [(1, 4), (3, 5), (4, 9)]
 
 
 def test_byte_order_mark_is_ignored() -> None:
-    assert to_plain_value(parse_document(b"\xef\xbb\xbfname: x\n", "f").root) == {"name": "x"}  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(parse_document(b"\xef\xbb\xbfname: x\n", "f").root) == {"name": "x"}  # type: ignore[arg-type]
 
 
 def test_windows_line_endings_are_accepted() -> None:
     document = parse_document(b"a: 1\r\nb: 2\r\n", "f")
-    assert to_plain_value(document.root) == {"a": 1, "b": 2}  # type: ignore[arg-type]
-    assert find_nearest_node(document.root, ["b"]).location.line == 2  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(document.root) == {"a": 1, "b": 2}  # type: ignore[arg-type]
+    assert find_yaml_node_or_ancestor(document.root, ["b"]).location.line == 2  # type: ignore[arg-type]
 
 
 def test_aliases_expand_and_explicit_keys_override_merged_keys() -> None:
     text = b"base: &b {x: 1, y: 2}\nlist: [*b, 3]\nown:\n  <<: *b\n  y: 5\nboth:\n  <<: [{y: 7}, *b]\n"
     document = parse_document(text, "f")
     assert not document.problems
-    result = to_plain_value(document.root)  # type: ignore[arg-type]
+    result = yaml_node_to_python_value(document.root)  # type: ignore[arg-type]
     assert result["list"] == [{"x": 1, "y": 2}, 3]
     assert result["own"] == {"x": 1, "y": 5}
     assert result["both"] == {"x": 1, "y": 7}
@@ -75,7 +75,7 @@ def test_aliases_expand_and_explicit_keys_override_merged_keys() -> None:
 def test_values_before_syntax_error_are_kept() -> None:
     document = parse_document(b"a: 1\nb: {c: 2}\nd: [1, 2\ne: 3\n", "f")
     assert not document.complete
-    assert to_plain_value(document.root) == {"a": 1, "b": {"c": 2}}  # type: ignore[arg-type]
+    assert yaml_node_to_python_value(document.root) == {"a": 1, "b": {"c": 2}}  # type: ignore[arg-type]
     assert len(document.problems) == 1
 
 

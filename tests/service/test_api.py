@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedsim.metrics import Notice, RolledBack, RoundDone
-from fedsim.metrics.event_json import to_json
+from fedsim.metrics.event_json import event_to_json
 from fedsim.service.app import create_app
 from fedsim.store import tags
 from fedsim.store.database import Store
@@ -28,7 +28,7 @@ PARTS = (
 
 
 def post(client: Client, *events: object) -> int:
-    return client.post("/api/events", content=f"[{','.join(map(to_json, events))}]", headers=JSON).status_code  # type: ignore[arg-type]
+    return client.post("/api/events", content=f"[{','.join(map(event_to_json, events))}]", headers=JSON).status_code  # type: ignore[arg-type]
 
 
 JSON = {"content-type": "application/json"}
@@ -255,8 +255,8 @@ ARRAY = {"dtype": "<i8", "shape": [1], "data": "AAAAAAAAAAA="}
 def test_invalid_event_rejects_the_whole_batch(
     shared_client: Client, empty_store: Store, changes: dict[str, object], status: int
 ) -> None:
-    bad = json.loads(to_json(round_done("a", 1))) | changes
-    good = json.loads(to_json(run_started("a")))
+    bad = json.loads(event_to_json(round_done("a", 1))) | changes
+    good = json.loads(event_to_json(run_started("a")))
     assert shared_client.post("/api/events", json=[good, bad]).status_code == status
     assert empty_store.runs() == []
 
@@ -289,7 +289,7 @@ def test_read_only_store_rejects_events(store: Store) -> None:
 
 
 def test_unavailable_store_is_503(client: Client, store: Store) -> None:
-    with store.reading() as connection:
+    with store.read_connection() as connection:
         for table in ("runs", "metrics"):
             connection.exec_driver_sql(f"ALTER TABLE {table} RENAME TO {table}_away")
         connection.commit()

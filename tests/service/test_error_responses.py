@@ -7,7 +7,7 @@ from typing import Any
 import jsonschema
 import pytest
 
-from fedsim.metrics.event_json import to_json
+from fedsim.metrics.event_json import event_to_json
 from fedsim.service.access_control import AccessRules, RequestLimits
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
@@ -42,7 +42,7 @@ ERROR_CASES = [
     ErrorCase(401, "GET /api/runs", headers=WRONG),
     ErrorCase(401, "GET /api/runs/{run}/stream", headers=WRONG),
     ErrorCase(401, "GET /metrics", headers=WRONG),
-    ErrorCase(403, EVENTS, content=f"[{to_json(run_started('a'))}]".encode()),
+    ErrorCase(403, EVENTS, content=f"[{event_to_json(run_started('a'))}]".encode()),
     ErrorCase(404, "GET /api/runs/{run}"),
     ErrorCase(404, "GET /api/runs/{run}/scenario"),
     ErrorCase(404, "GET /api/runs/{run}/rounds.csv"),

@@ -70,7 +70,7 @@ def test_every_metric_that_a_panel_names_is_sent(store: Store) -> None:
     names = {f"{one.name}.this" if one.tagged else one.name for one in named}
     names |= {"client_mse_mean", "client_mse_worst_decile", "client_mse_q10", "client_mse_q90", "personal_mse_mean"}
     store.write([run_started("a"), RoundDone(run="a", round=1, values=dict.fromkeys(names, 1.0))])
-    assert names == {*event_streams.select_page_metrics(store, "a")}
+    assert names == {*event_streams.select_dashboard_metrics(store, "a")}
 
 
 def test_rollback_triggers_a_new_snapshot(stream: Iterator[tuple[str, Any]], store: Store) -> None:

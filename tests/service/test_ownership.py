@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from fedsim.metrics import Event
-from fedsim.metrics.event_json import to_json
+from fedsim.metrics.event_json import event_to_json
 from fedsim.metrics.sinks.remote import SERVICE_SPOOL_FILE, HttpSink
 from fedsim.service.access_control import AccessRules
 from fedsim.service.app import create_app
@@ -30,7 +30,7 @@ def _send(client: Client, token: str | None, *events: Any) -> httpx.Response:
     headers = {"content-type": "application/json"}
     if token is not None:
         headers["authorization"] = f"Bearer {token}"
-    return client.post("/api/events", content=f"[{','.join(map(to_json, events))}]", headers=headers)
+    return client.post("/api/events", content=f"[{','.join(map(event_to_json, events))}]", headers=headers)
 
 
 def _owners(store: Store) -> dict[str, str]:
@@ -49,7 +49,7 @@ def test_each_of_several_tokens_logs_a_browser_in(store: Store) -> None:
     for token in (ALICE, BOB):
         cookie = client.post("/login", data={"token": token}).headers["set-cookie"].partition(";")[0]
         assert client.get("/api/runs", headers={"cookie": cookie}).status_code == 200
-        body = f"[{to_json(run_started(hash_token(token)))}]"
+        body = f"[{event_to_json(run_started(hash_token(token)))}]"
         headers = {"cookie": cookie, "content-type": "application/json"}
         assert client.post("/api/events", content=body, headers=headers).status_code == 200
     assert _owners(store) == {hash_token(token): hash_token(token) for token in (ALICE, BOB)}
@@ -134,7 +134,7 @@ def test_rejected_sink_warns_once_and_keeps_its_spool(
     warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == 1
     assert re.search(r"\b403\b.*run a\b", warnings[0])
-    assert (tmp_path / "theirs" / SERVICE_SPOOL_FILE).read_text().splitlines()[1:] == [*map(to_json, events)]
+    assert (tmp_path / "theirs" / SERVICE_SPOOL_FILE).read_text().splitlines()[1:] == [*map(event_to_json, events)]
     assert store.runs()[0].round == 1
 
 

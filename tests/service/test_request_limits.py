@@ -47,7 +47,7 @@ def test_token_count_does_not_depend_on_chunk_size(size: int) -> None:
     text = json.dumps([{"a": 'x\\"],[{', "b": "\\", "c": ["{", "}"]}, [], {}, [[]]]).encode()
     counter = JsonTokenCounter()
     for at in range(0, len(text), size):
-        counter.count_chunk(text[at : at + size])
+        counter.count_tokens_in_chunk(text[at : at + size])
     assert counter.events == 4
 
 

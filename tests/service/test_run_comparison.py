@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.analysis.grouping import RunDescription, flatten_yaml, group_by_scenario
+from fedsim.analysis.grouping import RunDescription, flatten_yaml, group_runs_by_scenario
 from fedsim.analysis.paired import paired_difference
 from fedsim.metrics import RoundDone, RunEnded
-from fedsim.service.downsampling import select_point_indices
+from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store
 from tests.service.conftest import Client, complete_run, evaluated, run_started
 
@@ -19,7 +19,7 @@ from tests.service.conftest import Client, complete_run, evaluated, run_started
 @given(st.lists(st.floats(width=32), max_size=400), st.integers(4, 60))
 def test_downsampling_keeps_ends_extremes_and_order(values: list[float], points: int) -> None:
     array = np.array(values, np.float64)
-    places = select_point_indices(array, points)
+    places = select_downsampled_indices(array, points)
     assert len(places) <= max(points, 4)
     assert (np.diff(places) > 0).all()
     if values:
@@ -144,7 +144,7 @@ def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunDescription
 def test_groups_are_labeled_by_their_differing_settings() -> None:
     text = "name: x\nmodel: {{name: mlp}}\nstrategy: {{name: fedstale, beta: {}}}\ndata: {{alpha: {}}}\n"
     made = [about(f"r{k}", text.format(b, a)) for k, (b, a) in enumerate([(0.1, 1), (0.5, 1), (0.5, 2)])]
-    assert [group.label for group in group_by_scenario(made)] == [
+    assert [group.label for group in group_runs_by_scenario(made)] == [
         "beta=0.1 alpha=1",
         "beta=0.5 alpha=1",
         "beta=0.5 alpha=2",
@@ -153,7 +153,7 @@ def test_groups_are_labeled_by_their_differing_settings() -> None:
 
 def test_names_that_differ_are_the_labels() -> None:
     made = [about("r1", "strategy: {name: a}", "first"), about("r2", "strategy: {name: b}", "second")]
-    assert [group.label for group in group_by_scenario(made)] == ["first", "second"]
+    assert [group.label for group in group_runs_by_scenario(made)] == ["first", "second"]
 
 
 def test_group_labels_are_always_unique() -> None:
@@ -161,13 +161,13 @@ def test_group_labels_are_always_unique() -> None:
         RunDescription("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
         RunDescription("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
     ]
-    assert len({group.label for group in group_by_scenario(made)}) == 2
+    assert len({group.label for group in group_runs_by_scenario(made)}) == 2
 
 
 def test_long_scenarios_still_show_their_differences() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]
-    assert [(group.label, [*group.successful_run_ids]) for group in group_by_scenario(made)] == [
+    assert [(group.label, [*group.successful_run_ids]) for group in group_runs_by_scenario(made)] == [
         ("beta=0", [0, 1]),
         ("beta=1", [0, 1]),
     ]

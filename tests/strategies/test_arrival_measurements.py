@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.frames import open_for_reading
+from fedsim.analysis.frames import open_database_for_reading
 from fedsim.cli import main
 
 TWO_SPEEDS = {
@@ -59,7 +59,7 @@ def test_schedule_of_two_speeds_matches_a_hand_calculation(tmp_path, capsys):
 def test_the_prediction_equals_what_the_run_measures(tmp_path, sections):
     predicted = show_participation(tmp_path, **sections)
     run = fedsim.run(tmp_path / "scenario.yaml", out=tmp_path / "run")
-    with open_for_reading(run.folder) as store:
+    with open_database_for_reading(run.folder) as store:
         measured = store.vectors(run.summary["run"], "effective_weight")[predicted["rounds"]]
     np.testing.assert_allclose(predicted["effective_weight"], measured, atol=1e-12)
     assert run.summary["staleness"] == predicted["staleness"]

@@ -109,12 +109,15 @@ def test_moving_averages_and_beta_match_a_reference_loop() -> None:
 
 def test_beta_starts_at_one_half_and_is_clipped() -> None:
     state = AutoBetaState(0.0, 0.0, 0.5, True)
-    assert state.advance(0.0, 0.0, 1.0).beta == 0.5
-    estimated = state.advance(3.0, 4.0, 1.0)
+    assert state.update_beta_estimate(0.0, 0.0, 1.0).beta == 0.5
+    estimated = state.update_beta_estimate(3.0, 4.0, 1.0)
     assert (estimated.product, estimated.square, estimated.beta) == pytest.approx((0.6, 0.8, 0.75))
-    assert estimated.advance(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
-    assert state.advance(-3.0, 4.0, 1.0).beta == 0.0
-    assert (state.advance(8.0, 4.0, 1.0).beta, state.advance(8.0, 4.0, 1.5).beta) == (1.0, 1.5)
+    assert estimated.update_beta_estimate(0.0, 0.0, 1.0).beta == pytest.approx(0.75)
+    assert state.update_beta_estimate(-3.0, 4.0, 1.0).beta == 0.0
+    assert (state.update_beta_estimate(8.0, 4.0, 1.0).beta, state.update_beta_estimate(8.0, 4.0, 1.5).beta) == (
+        1.0,
+        1.5,
+    )
 
 
 def test_beta_stays_at_one_half_under_full_participation() -> None:

@@ -11,9 +11,9 @@ from scipy.cluster.hierarchy import fclusterdata
 from sklearn.metrics import adjusted_rand_score
 
 import fedsim
-from fedsim.analysis.frames import open_for_reading
+from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.paired import paired_difference
-from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
+from fedsim.analysis.pictures.clusters import draw_client_clusters, read_cluster_assignments
 from fedsim.core import ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.optimizers.schedules.linear import Linear
@@ -91,11 +91,11 @@ def test_step_size_decays_linearly_after_the_split(tmp_path: Path) -> None:
 
 def test_cluster_assignments_are_stored_and_drawn(tmp_path: Path) -> None:
     run = fedsim.run(POINTS | {"strategy": SPLIT}, out=tmp_path)
-    with open_for_reading(str(tmp_path)) as store:
+    with open_database_for_reading(str(tmp_path)) as store:
         assignments = read_cluster_assignments(store, run.summary["run"])
     assert assignments is not None
     assert assignments.cluster_ids.shape[0] == 4
-    assert draw_clusters([("ours", assignments)], 10.8).startswith(b"\x89PNG")
+    assert draw_client_clusters([("ours", assignments)], 10.8).startswith(b"\x89PNG")
 
 
 def test_each_client_selects_the_model_with_the_lowest_loss(tmp_path: Path) -> None:
@@ -166,11 +166,11 @@ def test_opposite_labels_form_two_clusters_with_higher_accuracy(tmp_path: Path) 
         assert paired_difference(found[name], found["fedavg"]).low > 0
     bare = fedsim.run(DIGITS | {"rounds": 12, "seed": 3, "strategy": rules["clustered"]}, out=tmp_path / "bare")
     assert bare.summary["params_sha256"] == last["params_sha256"]  # personal training leaves no trace
-    with open_for_reading(str(tmp_path / "bare")) as store:
+    with open_database_for_reading(str(tmp_path / "bare")) as store:
         read = read_cluster_assignments(store, last["run"])
     assert read is not None
     assert read.cluster_ids.shape == (8, 2)
-    assert draw_clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
+    assert draw_client_clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
 
 
 @pytest.mark.slow

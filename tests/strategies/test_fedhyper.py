@@ -122,7 +122,7 @@ strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: aut
 def test_per_step_rate_follows_gradient_agreement_within_the_bounds() -> None:
     def rates(*gradients: list[float], last: Any = None) -> list[float]:
         pacing = AdaptiveLrScheduler(AdaptiveLrSettings(3.0, 0.2, last), 1.0)
-        return [float(pacing.compute_factors([torch.tensor([one])])) for one in gradients]
+        return [float(pacing.compute_lr_multipliers([torch.tensor([one])])) for one in gradients]
 
     assert rates([5.0, 0.0], [0.0, 7.0]) == [1.0, 1.0]
     assert rates([1.0, 0.0], [0.5, 0.0]) == [1.0, 1.5]

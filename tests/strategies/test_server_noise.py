@@ -13,11 +13,11 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.server.privacy import compute_largest_coefficient
+from fedsim.server.privacy import compute_max_aggregation_weight
 from fedsim.strategies.fedavg import FedAvg
 
 D, CLIP, SIGMA = 64 * 32 + 32 + 32 * 10 + 10, 0.5, 3.0
@@ -108,13 +108,13 @@ def test_the_probe_sees_the_noise(normalise: str, clients: int, times: float, tm
 def test_unequal_weights_are_accounted_by_the_largest() -> None:
     weights = np.array([0.1, 0.6, 0.3])
     population = Population(np.array([1, 6, 3]), weights, np.array([0.1, 1.0, 0.5]))
-    assert compute_largest_coefficient(FedAvg(server_noise=1.0, weights="examples"), population) == 0.6
+    assert compute_max_aggregation_weight(FedAvg(server_noise=1.0, weights="examples"), population) == 0.6
     inverse = FedAvg(server_noise=1.0, weights="examples", normalise="inverse_probability")
-    assert compute_largest_coefficient(inverse, population) == 1.0
+    assert compute_max_aggregation_weight(inverse, population) == 1.0
     # whoever is taken away moves the sum by at most its coefficient times a delta of length 1
     for rule in (FedAvg(weights="examples"), inverse):
         asked = rule.ask(rule.start(np.zeros(1, np.float32), population), Cohort(1, np.arange(3)))["update"].fresh
-        assert asked.max() == compute_largest_coefficient(rule, population)
+        assert asked.max() == compute_max_aggregation_weight(rule, population)
 
 
 def test_noise_depends_on_the_round_but_not_on_the_participants(tmp_path: Path) -> None:
@@ -322,7 +322,7 @@ def test_local_buffers_are_rejected_and_a_stored_run_resumes_without_epsilon(tmp
     scenario = {**SCENARIO, "strategy": PRIVATE, "model": model, "rounds": 2}
     with pytest.raises(ScenarioError, match=r"strategy\.dp_delta: .*model\.buffers"):
         from_dict(scenario)
-    with accepting_stored_input():
+    with loading_saved_scenario():
         fedsim.run(scenario, out=tmp_path / "stored")
     resumed = resume(tmp_path / "stored", rounds=4)
     assert resumed.summary["rounds"] == 4

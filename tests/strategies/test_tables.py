@@ -50,8 +50,8 @@ def test_each_client_stores_its_last_update() -> None:
     held = {
         client: float(row[0])
         for node in grid.nodes
-        if node.update_memory is not None
-        for client, row in node.update_memory.items()
+        if node.stored_update_memory is not None
+        for client, row in node.stored_update_memory.items()
     }
     assert held == {0: 0.0, 1: -3.0, 2: -12.0}
 
@@ -61,7 +61,7 @@ def test_running_mean_equals_the_recomputed_mean(rule: Rule) -> None:
     people = population(3, P)
     _, strategy, grid = run_scripted(rule, people, COHORTS, DELTAS)
     assert strategy.state is not None
-    np.testing.assert_allclose(strategy.state.rule.mean, grid.recompute_memory_sum(people.weights), rtol=1e-12)
+    np.testing.assert_allclose(strategy.state.rule.mean, grid.recompute_stored_update_sum(people.weights), rtol=1e-12)
 
 
 def test_fedau_weights_follow_the_trace_computed_by_hand() -> None:
@@ -101,12 +101,12 @@ def test_estimated_probabilities_are_used_before_they_are_updated_and_advance_in
 
 
 def test_skipped_empty_rounds_advance_the_estimate() -> None:
-    state = participation_intervals.create_estimator(1)
+    state = participation_intervals.create_interval_estimator(1)
     rule = FedStale(probabilities="estimated", on_empty="skip")
     kept = rule.start(np.zeros(1, np.float32), population(1))
     for number in (1, 2):
         kept, update = rule.step(kept, round_of([], number), {"update": np.zeros(1), "innovation": np.zeros(1)})
-        state = participation_intervals.update_estimator(state, np.zeros(0, np.int64), None)
+        state = participation_intervals.update_interval_estimator(state, np.zeros(0, np.int64), None)
         assert update is None
     assert kept.inverse.estimator is not None
     assert kept.inverse.estimator.open.tolist() == state.open.tolist() == [2]

@@ -19,7 +19,7 @@ from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from fedsim.study.batch import PlannedRun
 from fedsim.study.cluster import dispatch
-from fedsim.study.sweep import GridPoint, sweep
+from fedsim.study.sweep import SweepRun, sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 
 PLUGIN = '''
@@ -94,7 +94,7 @@ def test_cluster_study_equals_a_local_one_and_transfers_its_files(
     sweep(scenario, out=tmp_path / "here")
     messages: list[str] = []
 
-    def delete_data(_: GridPoint) -> None:
+    def delete_data(_: SweepRun) -> None:
         (tmp_path / "data.npz").unlink(missing_ok=True)  # Later tasks must get the file from the cluster.
 
     there = sweep(

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fedsim.study.cluster.connection import connected_to_cluster, disconnect, keeping_session_open
+from fedsim.study.cluster.connection import connected_to_cluster, disconnect, keep_ray_session_open
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def events(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def test_stages_of_a_study_share_one_connection(events: list[str]) -> None:
-    with keeping_session_open():
+    with keep_ray_session_open():
         for address in ("a", "a", "b"):
             with connected_to_cluster(address):
                 events.append("work")
@@ -34,7 +34,7 @@ def test_stages_of_a_study_share_one_connection(events: list[str]) -> None:
 
 
 def test_disconnect_allows_a_new_session(events: list[str]) -> None:
-    with keeping_session_open():
+    with keep_ray_session_open():
         with connected_to_cluster("a"):
             pass
         disconnect()

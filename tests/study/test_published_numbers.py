@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.analysis.cards.claims import check_rounds_limit
+from fedsim.analysis.cards.claims import check_claimed_rounds_limit
 from fedsim.analysis.paired import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
@@ -70,7 +70,7 @@ def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
 )
 def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, reached, verdict):
     claim = Claim(says="x", metric="rounds_to_target", of="a", **{side: 87})
-    assert check_rounds_limit(claim, reached).verdict == verdict
+    assert check_claimed_rounds_limit(claim, reached).verdict == verdict
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.tuning import Tuning, TuningResult
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict
@@ -50,7 +50,7 @@ def test_each_method_uses_its_best_value_on_the_validation_split(tuned: Comparis
     assert tuned.tuning is not None
     picked = {
         label: one.values["client.lr"]
-        for label, one in tuned.tuning.best_by_method.items()
+        for label, one in tuned.tuning.best_settings_by_method.items()
         if "client.lr" in one.values
     }
     frame = tuned.tuning.frame.astype({"client.lr": float})
@@ -76,7 +76,7 @@ def test_tuning_uses_separate_seeds_and_a_validation_split(tuned: Comparison) ->
 def test_key_that_a_variant_sets_is_not_tuned(tuned: Comparison) -> None:
     assert tuned.tuning is not None
     assert tuned.tuning.skip_reasons == {("slow", "client.lr"): "the entry sets it explicitly"}
-    assert tuned.tuning.best_by_method["slow"].values == {"strategy.server_lr": 1.0}
+    assert tuned.tuning.best_settings_by_method["slow"].values == {"strategy.server_lr": 1.0}
 
 
 @pytest.mark.slow
@@ -122,14 +122,14 @@ def test_repeated_comparison_reuses_the_tuning_runs(tmp_path: Path, capsys: pyte
 def test_diverged_value_ranks_last_and_ties_go_to_the_first() -> None:
     nan = float("nan")
     cells = (
-        TuningResult("a", {"x": 1}, (0.1, nan)),
-        TuningResult("a", {"x": 2}, (9.0, 9.0)),
-        TuningResult("a", {"x": 3}, (9.0, 9.0)),
+        TuningCandidateResult("a", {"x": 1}, (0.1, nan)),
+        TuningCandidateResult("a", {"x": 2}, (9.0, 9.0)),
+        TuningCandidateResult("a", {"x": 3}, (9.0, 9.0)),
     )
-    found = Tuning("test_loss", 0.2, {"x": (1, 2, 3)}, (7, 8), cells)
-    assert found.best_by_method["a"].values == {"x": 2}
-    assert found.describe_point(found.best_by_method["a"]) == "picked"
-    lost = Tuning("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
+    found = GridSearchResults("test_loss", 0.2, {"x": (1, 2, 3)}, (7, 8), cells)
+    assert found.best_settings_by_method["a"].values == {"x": 2}
+    assert found.describe_candidate_selection(found.best_settings_by_method["a"]) == "picked"
+    lost = GridSearchResults("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
     assert lost.summary_lines == ["picked for a: x=1 (although every setting had an unfinished run)"]
 
 

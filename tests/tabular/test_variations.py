@@ -156,7 +156,7 @@ def read_data(path: Path, label: str = "result") -> list[Any]:
 
 
 def read_trace(path: Path) -> list[Any]:
-    process = Trace(file=str(path), round_s=60).build_base_process(EnvironmentInfo(0, 3))
+    process = Trace(file=str(path), round_s=60).build_unmodified_process(EnvironmentInfo(0, 3))
     return [process.clients, process.start_s, process.end_s]
 
 
@@ -218,10 +218,10 @@ def test_an_ambiguous_number_is_an_error_that_decimal_resolves(delimiter: str, t
     table, trace = Table(path=path, label="client", features=("end_s",), clients=1), Trace(file=path, round_s=1)
     assert [key for key, _ in table.find_problems_in(".")] == ["decimal"]
     with pytest.raises(ScenarioError, match=r":2:1: '10,234'.*`decimal"):
-        trace.build_base_process(EnvironmentInfo(0, 2))
+        trace.build_unmodified_process(EnvironmentInfo(0, 2))
     for mark, first, last in (("point", 10234, 19234), ("comma", 10.234, 19.234)):
         assert replace(table, decimal=mark).load(1).x[0, 0] == np.float32(first)
-        assert replace(trace, decimal=mark).build_base_process(EnvironmentInfo(0, 2)).end_s.max() == last
+        assert replace(trace, decimal=mark).build_unmodified_process(EnvironmentInfo(0, 2)).end_s.max() == last
 
 
 @pytest.mark.parametrize(

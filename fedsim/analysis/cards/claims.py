@@ -11,7 +11,7 @@ from fedsim.analysis.paired import (
     CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,
-    compute_rounds_difference,
+    compute_extra_rounds_to_target,
     log_rank_test,
     paired_difference,
 )
@@ -70,7 +70,7 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     >>> [check_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
     ['holds', 'fails', 'undecided']
     """
-    other = claim.compared_with
+    other = claim.comparison_baseline
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
@@ -93,7 +93,7 @@ def _decide_claim_from_difference(claim: Claim, difference: PairedDifference, se
     return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)
 
 
-def check_rounds_claim(
+def check_rounds_to_target_claim(
     claim: Claim, rounds: Sequence[RoundsToTarget], other_rounds: Sequence[RoundsToTarget]
 ) -> ClaimResult:
     """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
@@ -103,7 +103,7 @@ def check_rounds_claim(
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
         return _decide_claim_from_difference(
-            claim, compute_rounds_difference(rounds, other_rounds, claim.times), len(rounds)
+            claim, compute_extra_rounds_to_target(rounds, other_rounds, claim.times), len(rounds)
         )
     # There is no mean difference, but the test uses all seeds.
     no_difference = replace(paired_difference([], []), count=len(rounds))
@@ -119,21 +119,21 @@ def check_rounds_claim(
     return ClaimResult(claim, "holds" if sooner == (claim.comparison_kind == "below") else "fails", no_difference, note)
 
 
-def check_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
+def check_claimed_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
     """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
 
     A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
     show that more rounds are needed than the number, but never that fewer are enough.
 
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
-    >>> check_rounds_limit(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
+    >>> check_claimed_rounds_limit(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
     'holds'
-    >>> [check_rounds_limit(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
+    >>> [check_claimed_rounds_limit(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
     ['undecided', 'fails']
     """
-    limit = float(claim.compared_with)
+    limit = float(claim.comparison_baseline)
     latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
-    earliest = paired_difference([run.earliest_possible_round for run in rounds], [limit] * len(rounds))
+    earliest = paired_difference([run.earliest_round_reaching_target for run in rounds], [limit] * len(rounds))
     result = _decide_claim_from_difference(claim, replace(latest, low=earliest.low), len(rounds))
     missed = sum(run.censored for run in rounds)
     if not missed:

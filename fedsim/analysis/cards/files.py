@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.cards.result import CardResult
+from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import PageSection, page
 from fedsim.core.formats import KEY, VersionedFormat
@@ -31,7 +31,7 @@ def read_card_json(folder: Path) -> dict[str, Any]:
     return CARD_FORMAT.upgrade(dict(json.loads((folder / JSON_FILE).read_bytes())), folder / JSON_FILE)
 
 
-def write_card_files(result: CardResult) -> None:
+def write_card_files(result: PaperReproductionResult) -> None:
     """Write the results of reproducing a paper's experiment: card.json, report.html, and the curves as PNG and SVG."""
     folder, title = result.comparison.folder, result.card.title
     content = json.dumps(

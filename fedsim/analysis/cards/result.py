@@ -8,16 +8,21 @@ from functools import cached_property
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim, check_rounds_limit
-from fedsim.analysis.comparison import Comparison, build_tables, list_budget_tables
+from fedsim.analysis.cards.claims import (
+    ClaimResult,
+    check_claim,
+    check_claimed_rounds_limit,
+    check_rounds_to_target_claim,
+)
+from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
 from fedsim.analysis.paired import t_interval
-from fedsim.analysis.tables import TextTable, format_difference, format_with_interval
+from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.scenario.card import Card, PublishedResult
-from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_measure
+from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_metric_and_round
 
 
 @dataclass(frozen=True)
-class CardResult:
+class PaperReproductionResult:
     """The result of `fedsim reproduce`: the measurements of a paper's experiment (a card) and the tests of its claims.
 
     Attributes
@@ -46,18 +51,18 @@ class CardResult:
         return tuple(map(self._check_claim, self.card.claims))
 
     def _check_claim(self, claim: Claim) -> ClaimResult:
-        other = claim.compared_with
+        other = claim.comparison_baseline
         if claim.metric == ROUNDS_TO_TARGET:
             rounds = self.comparison.rounds_to_target[claim.of]
             if isinstance(other, str):
-                return check_rounds_claim(claim, rounds, self.comparison.rounds_to_target[other])
-            return check_rounds_limit(claim, rounds)
+                return check_rounds_to_target_claim(claim, rounds, self.comparison.rounds_to_target[other])
+            return check_claimed_rounds_limit(claim, rounds)
         other_values = self._get_metric_by_seed(claim.metric, other, claim.at) if isinstance(other, str) else None
         return check_claim(claim, self._get_metric_by_seed(claim.metric, claim.of, claim.at), other_values)
 
     def _get_metric_by_seed(self, metric: str, label: str, at: RoundSelector) -> list[float]:
         if at is not None:
-            return self.comparison.get_values_at_round(metric, label, at)
+            return self.comparison.get_metric_values_at_round(metric, label, at)
         measure = next(
             (candidate for candidate in self.comparison.measures if metric in (candidate.name, candidate.metric)), None
         )
@@ -70,7 +75,7 @@ class CardResult:
         if published.metric == ROUNDS_TO_TARGET:
             return ", ".join(map(str, self.comparison.rounds_to_target[published.of]))
         interval = t_interval(self._get_metric_by_seed(published.metric, published.of, published.at))
-        return format_with_interval(interval) if interval.count else "–"
+        return format_mean_with_interval(interval) if interval.count else "–"
 
     @property
     def claims_table(self) -> TextTable:
@@ -79,7 +84,7 @@ class CardResult:
             (
                 result.claim.says,
                 result.verdict_text,
-                format_difference(result.difference) if isfinite(result.difference.mean) else "–",
+                format_difference_with_interval(result.difference) if isfinite(result.difference.mean) else "–",
                 str(result.difference.count),
                 str(result.claim) + (f" ({result.note})" if result.note else ""),
             )
@@ -96,7 +101,7 @@ class CardResult:
             rows.append(
                 (
                     number.of,
-                    describe_measure(number.metric, number.at),
+                    describe_metric_and_round(number.metric, number.at),
                     in_paper,
                     self._format_measured_value(number),
                     number.where,
@@ -144,8 +149,8 @@ class CardResult:
         published = [] if self.published_numbers_table is None else [("published", self.published_numbers_table)]
         return [
             *published,
-            *zip(names, build_tables(self.comparison), strict=False),
-            *list_budget_tables(self.comparison),
+            *zip(names, build_comparison_tables(self.comparison), strict=False),
+            *list_time_and_update_count_tables(self.comparison),
         ]
 
     def as_json(self) -> dict[str, Any]:

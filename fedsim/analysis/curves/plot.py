@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import Literal
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.bands import ConfidenceBand, compute_band
-from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_x_axis
-from fedsim.analysis.figures import Panel, render_panels_png
-from fedsim.analysis.frames import describe_stored_run, open_for_reading
+from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
+from fedsim.analysis.figures import MetricSubplot, render_panels_png
+from fedsim.analysis.frames import describe_stored_run, open_database_for_reading
 from fedsim.analysis.grouping import (
     RunDescription,
-    RunGroup,
+    SameScenarioRunGroup,
     describe_excluded_runs,
-    find_common_name,
+    find_common_scenario_name,
     flatten_yaml,
-    group_by_scenario,
+    group_runs_by_scenario,
 )
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.page import page
@@ -30,7 +30,7 @@ from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_b
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_series
+from fedsim.store.queries import RunMetricKey, Series, list_metric_names, read_metric_curves
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters
 
@@ -53,7 +53,7 @@ class CurveFigure:
     @cached_property
     def title(self) -> str:
         """The figure's title: the scenario name that the runs share, or else the number of runs."""
-        return find_common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
+        return find_common_scenario_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
     @property
     def _x_axis_metric(self) -> str:
@@ -81,10 +81,10 @@ class CurveFigure:
         return (first,)
 
     @cached_property
-    def series_by_run(self) -> Mapping[RunMetricKey, Series]:
+    def metric_curves_by_run(self) -> Mapping[RunMetricKey, Series]:
         """The (rounds, values) arrays to plot, read from the results database, by (run id, metric)."""
         wanted = {*self.metrics, self._x_axis_metric} - {ROUND}
-        return read_series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
+        return read_metric_curves(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _split_runs_by_panel(self) -> Iterator[tuple[str, list[RunDescription]]]:
         """Yield the caption and runs of each subplot: one per value of the `--panels` key, or one with all runs."""
@@ -111,43 +111,47 @@ class CurveFigure:
         return describe_excluded_runs(
             group
             for _, runs in self._split_runs_by_panel()
-            for group in group_by_scenario(runs)
+            for group in group_runs_by_scenario(runs)
             if group.successful_run_ids
         )
 
     @cached_property
-    def panels(self) -> list[Panel]:
+    def panels(self) -> list[MetricSubplot]:
         """The subplots: one for each metric and each value of the scenario key given with `--panels`."""
         subplots = []
         for caption, runs in self._split_runs_by_panel():
-            groups = group_by_scenario(runs)
+            groups = group_runs_by_scenario(runs)
             for metric in self.metrics:
                 curves = {group.label: self._compute_mean_curve(group, metric) for group in groups}
                 curves = {label: curve for label, curve in curves.items() if len(curve.rounds)}
                 title = ", ".join(filter(None, (get_display_name(metric), caption)))
                 if curves:
-                    subplots.append(Panel(title, curves, metric, x_axis=self.config.x))
+                    subplots.append(MetricSubplot(title, curves, metric, x_axis=self.config.x))
         if not subplots:
             raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
         return subplots
 
-    def _compute_mean_curve(self, group: RunGroup, metric: str) -> ConfidenceBand:
+    def _compute_mean_curve(self, group: SameScenarioRunGroup, metric: str) -> ConfidenceBand:
         """Return a metric's mean curve and confidence band over the seeds of one scenario, on the chosen x axis."""
         wanted = {metric, self._x_axis_metric} - {ROUND}
         runs = [
-            run for run in group.run_id_by_seed.values() if all((run, name) in self.series_by_run for name in wanted)
+            run
+            for run in group.run_id_by_seed.values()
+            if all((run, name) in self.metric_curves_by_run for name in wanted)
         ]
-        band = compute_band(
-            [self.series_by_run[run, metric] for run in runs],
+        band = compute_confidence_band(
+            [self.metric_curves_by_run[run, metric] for run in runs],
             max_points=MAX_POINTS,
             is_finished=bool(group.successful_run_ids),
         )
         band = band.clip_to_range(*get_metric_bounds(metric))
         if self.config.x == ROUND:
             return band
-        return replace_x_axis(band, self.config.x, [self.series_by_run[run, self._x_axis_metric] for run in runs])
+        return replace_rounds_axis_with_metric(
+            band, self.config.x, [self.metric_curves_by_run[run, self._x_axis_metric] for run in runs]
+        )
 
-    def render(self, kind: FigureFormat, only: Panel | None = None) -> bytes:
+    def render(self, kind: FigureFormat, only: MetricSubplot | None = None) -> bytes:
         """Return the figure, or the single subplot `only`, as PDF, SVG, PNG or HTML. PDF and SVG are paper-sized."""
         title, panels = escape_control_characters(self.title), self.panels if only is None else [only]
         if kind == "png":
@@ -165,7 +169,7 @@ def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) 
     """Write figure.pdf for the runs of a comparison or sweep. Logs a warning if they lack a requested metric."""
     ids = [str(run.summary["run"]) for run in runs if "store" in run.summary]
     if ids:
-        with open_for_reading(folder) as store:
+        with open_database_for_reading(folder) as store:
             if rows := tuple(store.runs(ids)):
                 try:
                     atomic_write(folder / FIGURE_FILE, CurveFigure(store, rows, config).render("pdf"))

@@ -34,7 +34,7 @@ class ChartAxis:
         padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
         return cls(low - padding, high + padding, False, integer_ticks)
 
-    def to_positions(self, values: Any) -> Vector:
+    def map_values_to_positions(self, values: Any) -> Vector:
         """Map data values to positions along a chart's axis: 0 at its low end and 1 at its high end."""
         points, limits = np.asarray(values, np.float64), np.array([self.low, self.high])
         if self.log:
@@ -61,7 +61,7 @@ class ChartAxis:
             ticks = [float(value) for value in locator.tick_values(self.low, self.high)]
         # A tick at the end of the axis may lie outside it by a rounding error.
         inside = [value for value in ticks if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]
-        return [(round(float(self.to_positions(value)), 6), _format_tick(value)) for value in inside]
+        return [(round(float(self.map_values_to_positions(value)), 6), _format_tick(value)) for value in inside]
 
 
 def _format_tick(value: float) -> str:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.analysis.bands import ConfidenceBand
-from fedsim.analysis.figures import ForestPlot, Panel
+from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.page.axis import ChartAxis
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
 
@@ -21,9 +21,9 @@ NUM_CURVE_STYLES = 8
 Vector = npt.NDArray[np.float64]
 
 
-def render_curves(panel: Panel, labels: Sequence[str]) -> str:
+def render_line_chart_html(panel: MetricSubplot, labels: Sequence[str]) -> str:
     """Return an HTML line chart of mean curves with confidence bands. A label's index in `labels` sets its color."""
-    log_floor = panel.log_axis_floor
+    log_floor = panel.log_y_axis_lower_limit
     drawn = {label: _keep_points_for_log_axis(curve) if log_floor else curve for label, curve in panel.curves.items()}
     x = ChartAxis.from_values(
         np.concatenate([c.rounds for c in drawn.values()]), integer_ticks=panel.x_axis == "round", margin=0.0
@@ -47,14 +47,14 @@ def render_curves(panel: Panel, labels: Sequence[str]) -> str:
             outline_y = np.concatenate([np.minimum(curve.high, y.high)[finite], low[finite][::-1]])
             shapes.append(
                 f'<polygon class="s{k} c{k % NUM_CURVE_STYLES}" '
-                f'points="{_format_svg_points(x.to_positions(outline_x), y.to_positions(outline_y))}"/>'
+                f'points="{_format_svg_points(x.map_values_to_positions(outline_x), y.map_values_to_positions(outline_y))}"/>'
             )
-        points = _format_svg_points(x.to_positions(curve.rounds), y.to_positions(curve.mean))
+        points = _format_svg_points(x.map_values_to_positions(curve.rounds), y.map_values_to_positions(curve.mean))
         shapes.append(
             f'<polyline class="s{k} c{k % NUM_CURVE_STYLES}" data-label="{escape(label)}" points="{points}"/>'
         )
     if panel.target is not None:
-        target_y = 1000 * (1 - float(y.to_positions(panel.target)))
+        target_y = 1000 * (1 - float(y.map_values_to_positions(panel.target)))
         shapes.append(f'<line class="target" x1="0" x2="1000" y1="{target_y:.1f}" y2="{target_y:.1f}"/>')
     limits = f"{x.low!r} {x.high!r} {y.low!r} {y.high!r} {'log' if y.log else 'linear'}"
     unit = f"<p class='unit'>{escape(panel.unit)}</p>" if panel.unit else ""
@@ -74,14 +74,15 @@ def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
         *(end for difference in panel.rows.values() for end in (difference.low, difference.mean, difference.high)),
     ]
     x = ChartAxis.from_values(np.array(ends))
-    zero, rows = 100 * float(x.to_positions(0.0)), []
+    zero, rows = 100 * float(x.map_values_to_positions(0.0)), []
     for row, (label, difference) in enumerate(panel.rows.items()):
         k = (labels.index(label) if label in labels else row) % NUM_CURVE_STYLES
         low, mean, high = (
-            100 * float(x.to_positions(value)) for value in (difference.low, difference.mean, difference.high)
+            100 * float(x.map_values_to_positions(value))
+            for value in (difference.low, difference.mean, difference.high)
         )
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
-        dot = f'<b class="{"full" if difference.significant_side else "open"}" style="left:{mean:.2f}%"></b>'
+        dot = f'<b class="{"full" if difference.significant_direction else "open"}" style="left:{mean:.2f}%"></b>'
         description = (
             f"{difference.mean:.4g} [{difference.low:.4g}, {difference.high:.4g}], p = {difference.p_value:.3g}"
         )

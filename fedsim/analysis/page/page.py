@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.figures import ForestPlot, Panel, list_curve_labels
+from fedsim.analysis.figures import ForestPlot, MetricSubplot, list_curve_labels
 from fedsim.analysis.page import chart
 from fedsim.analysis.tables import TextTable
 from fedsim.system.terminal import escape_control_characters
@@ -48,7 +48,7 @@ class PageSection:
         return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
 
 
-def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
+def page(title: str, panels: Sequence[MetricSubplot | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
     """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing.
 
     Parameters
@@ -74,7 +74,9 @@ def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[Pa
         for k, label in enumerate(labels)
     )
     charts = "".join(
-        chart.render_curves(panel, labels) if isinstance(panel, Panel) else chart.render_forest_plot(panel, labels)
+        chart.render_line_chart_html(panel, labels)
+        if isinstance(panel, MetricSubplot)
+        else chart.render_forest_plot(panel, labels)
         for panel in panels
     )
     links = "".join(

@@ -27,7 +27,7 @@ MIN_ERROR = 1e-12
 
 
 @dataclass(frozen=True)
-class PhaseAxis:
+class PhaseDiagramAxis:
     """One axis of the 2-D grid of settings in `fedsim phase`: the varied scenario key and its values, in plot order."""
 
     key: str
@@ -39,7 +39,7 @@ class PhaseAxis:
 
 
 @dataclass(frozen=True)
-class UpdateErrors:
+class UpdateBiasAndVariance:
     """A strategy's squared bias and variance, relative to the squared norm of the full-participation update.
 
     Each array has one entry per seed, which is NaN if the run is missing.
@@ -48,13 +48,13 @@ class UpdateErrors:
     bias2: Vector
     variance: Vector
 
-    def compute_error_over_rounds(self, rounds: int) -> Vector:
+    def compute_mse_of_mean_update(self, rounds: int) -> Vector:
         """Return, for each seed, the squared error of the mean of `rounds` updates: bias^2 + variance / rounds."""
         return self.bias2 + self.variance / rounds
 
 
 @dataclass(frozen=True)
-class PhaseCell:
+class PhaseDiagramCell:
     """One cell of the 2-D grid of settings in which `fedsim phase` compares strategies.
 
     It holds its position, the values of the two varied settings, and each strategy's update error. The error is
@@ -65,55 +65,56 @@ class PhaseCell:
     row: int
     x: Any
     y: Any
-    errors: Mapping[str, UpdateErrors]
+    errors: Mapping[str, UpdateBiasAndVariance]
     rounds: int
     """K, the number of updates that are averaged."""
 
     @cached_property
-    def log_errors(self) -> dict[str, Vector]:
+    def log_update_errors(self) -> dict[str, Vector]:
         """The logarithm of each strategy's error against the full-participation update, per seed.
 
         Statistics use logarithms because the errors vary by orders of magnitude.
         """
         return {
-            label: np.log(np.maximum(errors.compute_error_over_rounds(self.rounds), MIN_ERROR))
+            label: np.log(np.maximum(errors.compute_mse_of_mean_update(self.rounds), MIN_ERROR))
             for label, errors in self.errors.items()
         }
 
-    def compute_error(self, label: str) -> ConfidenceInterval:
+    def compute_mean_update_error(self, label: str) -> ConfidenceInterval:
         """Return a strategy's error against the full-participation update, with its 95% confidence interval.
 
         The value is the geometric mean over seeds.
         """
-        return _exponentiate_log_interval(t_interval(self.log_errors[label]))
+        return _exponentiate_log_interval(t_interval(self.log_update_errors[label]))
 
     @cached_property
-    def ranking(self) -> list[str]:
+    def strategies_by_update_error(self) -> list[str]:
         """The strategies' labels, ordered from lowest to highest update error in one cell of a grid of settings.
 
         Strategies without results are left out.
         """
-        means = {label: t_interval(logs).mean for label, logs in self.log_errors.items()}
+        means = {label: t_interval(logs).mean for label, logs in self.log_update_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
-    def error_ratios_to_best(self) -> dict[str, ConfidenceInterval]:
+    def error_ratios_to_best_strategy(self) -> dict[str, ConfidenceInterval]:
         """The ratio of each strategy's update error to that of the best strategy, paired over seeds.
 
         The error is measured against the update that full participation would give.
         """
-        if not self.ranking:
+        if not self.strategies_by_update_error:
             return {}
-        best = self.log_errors[self.ranking[0]]
+        best = self.log_update_errors[self.strategies_by_update_error[0]]
         return {
-            label: _exponentiate_log_interval(t_interval(self.log_errors[label] - best)) for label in self.ranking[1:]
+            label: _exponentiate_log_interval(t_interval(self.log_update_errors[label] - best))
+            for label in self.strategies_by_update_error[1:]
         }
 
     @property
     def winner(self) -> str | None:
         """The strategy whose update is closest to the full-participation update, or None without a significant lead."""
-        clear = all(margin.low > 1 for margin in self.error_ratios_to_best.values())
-        return self.ranking[0] if self.ranking and clear else None
+        clear = all(margin.low > 1 for margin in self.error_ratios_to_best_strategy.values())
+        return self.strategies_by_update_error[0] if self.strategies_by_update_error and clear else None
 
 
 def _exponentiate_log_interval(interval: ConfidenceInterval) -> ConfidenceInterval:
@@ -122,13 +123,13 @@ def _exponentiate_log_interval(interval: ConfidenceInterval) -> ConfidenceInterv
     return ConfidenceInterval(mean, low, high, interval.count)
 
 
-def find_border_cells(cells: Sequence[PhaseCell]) -> list[tuple[PhaseCell, str, str]]:
+def find_cells_where_winner_changes(cells: Sequence[PhaseDiagramCell]) -> list[tuple[PhaseDiagramCell, str, str]]:
     """Find the cells in a 2-D grid of settings whose best strategy differs from that of a neighboring cell.
 
     Returns each distinct (cell, its best strategy, the neighbor's best strategy).
     Cells are neighbors if they are adjacent in a row or column after the cells without a winner are removed.
     """
-    lines: dict[tuple[str, int], list[PhaseCell]] = {}
+    lines: dict[tuple[str, int], list[PhaseDiagramCell]] = {}
     for cell in sorted(cells, key=lambda cell: (cell.row, cell.column)):
         if cell.winner is not None:
             lines.setdefault(("row", cell.row), []).append(cell)

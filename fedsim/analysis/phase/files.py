@@ -10,7 +10,7 @@ from fedsim.system.files import atomic_write
 CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"
 
 
-def write_phase_files(phase_map: PhaseMap) -> None:
+def write_phase_diagram_files(phase_map: PhaseMap) -> None:
     """Write the CSV tables and the PNG and PDF figures of `fedsim phase` into its output folder."""
     atomic_write(phase_map.folder / CSV_FILE, escape_text_cells(phase_map.table).to_csv(index=False).encode())
     atomic_write(phase_map.folder / BORDERS_FILE, escape_text_cells(phase_map.borders).to_csv(index=False).encode())

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import ConfidenceInterval, t_interval
-from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell
+from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
 from fedsim.analysis.tables import TextTable
 from fedsim.core.contracts import Vector
 
@@ -22,7 +22,7 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 @dataclass(frozen=True)
-class PredictionCheck:
+class BestStrategyPredictionCheck:
     """The results of training two strategies in one setting, to test which of them is better.
 
     `fedsim phase` predicts the best strategy for each cell of a grid of settings. It tests the prediction where a
@@ -36,7 +36,7 @@ class PredictionCheck:
     losses : for both strategies, the final test loss per seed.
     """
 
-    cell: PhaseCell
+    cell: PhaseDiagramCell
     predicted_winner: str
     neighbor_winner: str
     distances: tuple[Vector, Vector]
@@ -62,7 +62,7 @@ class PredictionCheck:
 
 
 @dataclass(frozen=True)
-class ConfirmationRate:
+class PredictionConfirmationRate:
     """How many of `trials` training experiments confirmed the strategy that `fedsim phase` predicted to be best."""
 
     confirmed: int
@@ -71,7 +71,7 @@ class ConfirmationRate:
     """The number of trials with a significant difference in the opposite direction."""
 
     @classmethod
-    def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmationRate:
+    def from_paired_differences(cls, differences: Sequence[ConfidenceInterval]) -> PredictionConfirmationRate:
         """Count the training experiments in which the strategy predicted to be best beat its competitor.
 
         Each experiment gives one paired difference, such as in test loss. A negative mean confirms the prediction.
@@ -86,7 +86,7 @@ class ConfirmationRate:
     def __str__(self) -> str:
         """Format the number of confirmed predictions, with a 95% Wilson (1927) interval for their proportion.
 
-        >>> str(ConfirmationRate(9, 10, 0)), str(ConfirmationRate(0, 0, 0))
+        >>> str(PredictionConfirmationRate(9, 10, 0)), str(PredictionConfirmationRate(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
         """
         if not self.trials:
@@ -126,13 +126,13 @@ class PhaseMap:
 
     name: str
     folder: Path
-    x: PhaseAxis
-    y: PhaseAxis
+    x: PhaseDiagramAxis
+    y: PhaseDiagramAxis
     strategies: tuple[str, ...]
     seeds: tuple[int, ...]
     updates: int | None
-    cells: tuple[PhaseCell, ...]
-    trials: tuple[PredictionCheck, ...] = ()
+    cells: tuple[PhaseDiagramCell, ...]
+    trials: tuple[BestStrategyPredictionCheck, ...] = ()
     failed: tuple[RunResult, ...] = ()
 
     @property
@@ -141,7 +141,7 @@ class PhaseMap:
         return max((run.exit_code for run in self.failed), default=0)
 
     @property
-    def updates_description(self) -> str:
+    def averaged_updates_label(self) -> str:
         """A phrase for plot titles, such as "the mean of 5 updates", that names the quantity whose error is plotted.
 
         `fedsim phase` ranks strategies by the error of the mean of this many server updates.
@@ -149,17 +149,17 @@ class PhaseMap:
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
-    def confirmed_by_distance(self) -> ConfirmationRate:
+    def predictions_confirmed_by_distance(self) -> PredictionConfirmationRate:
         """How often training confirmed the predicted best strategy, judged by the distance to a reference model.
 
         The reference is trained with full participation. The strategy must end closer to it than its competitor.
         """
-        return ConfirmationRate.from_differences([trial.log_distance_ratio for trial in self.trials])
+        return PredictionConfirmationRate.from_paired_differences([trial.log_distance_ratio for trial in self.trials])
 
     @property
-    def confirmed_by_loss(self) -> ConfirmationRate:
+    def predictions_confirmed_by_loss(self) -> PredictionConfirmationRate:
         """How often the strategy with the lowest update error also trained to a lower test loss than its competitor."""
-        return ConfirmationRate.from_differences([trial.loss_difference for trial in self.trials])
+        return PredictionConfirmationRate.from_paired_differences([trial.loss_difference for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
@@ -216,19 +216,23 @@ class PhaseMap:
             rows.append((str(self.y.values[row]), *(_choose_best_strategy_letter(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
-        title = f"lowest squared error of {self.updates_description}: {names}; lowercase: not significant"
+        title = f"lowest squared error of {self.averaged_updates_label}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
-def _choose_best_strategy_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
-    if not cell.ranking:
+def _choose_best_strategy_letter(cell: PhaseDiagramCell, letters: Mapping[str, str]) -> str:
+    if not cell.strategies_by_update_error:
         return "–"
-    letter = letters.get(cell.ranking[0], "?")
+    letter = letters.get(cell.strategies_by_update_error[0], "?")
     return letter if cell.winner is not None else letter.lower()
 
 
-def _build_strategy_error_row(phase_map: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
-    errors, error, margin = cell.errors[label], cell.compute_error(label), cell.error_ratios_to_best.get(label)
+def _build_strategy_error_row(phase_map: PhaseMap, cell: PhaseDiagramCell, label: str) -> dict[str, Any]:
+    errors, error, margin = (
+        cell.errors[label],
+        cell.compute_mean_update_error(label),
+        cell.error_ratios_to_best_strategy.get(label),
+    )
     return {
         phase_map.x.key: cell.x,
         phase_map.y.key: cell.y,
@@ -238,9 +242,13 @@ def _build_strategy_error_row(phase_map: PhaseMap, cell: PhaseCell, label: str) 
         "error": error.mean,
         "error_low": error.low,
         "error_high": error.high,
-        "times_least": margin.mean if margin is not None else 1.0 if label in cell.ranking else np.nan,
+        "times_least": margin.mean
+        if margin is not None
+        else 1.0
+        if label in cell.strategies_by_update_error
+        else np.nan,
         "times_least_low": margin.low if margin is not None else np.nan,
-        "least": label in cell.ranking[:1],
+        "least": label in cell.strategies_by_update_error[:1],
         "winner": cell.winner or "undecided",
         "seeds": error.count,
     }

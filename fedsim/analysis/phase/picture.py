@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedsim.analysis.figures import COLORS
-from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell
+from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
 from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR
 from fedsim.system.terminal import escape_control_characters
 
@@ -46,7 +46,7 @@ def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _label_best_strategy_region(axes, label, phase_map.cells)
         _mark_cells_tested_by_training(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
-        subject = phase_map.updates_description
+        subject = phase_map.averaged_updates_label
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
         figure.text(0.015, 0.1 / height, _format_legend(phase_map), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
@@ -62,7 +62,7 @@ def get_strategy_color(label: str, strategies: Sequence[str]) -> str:
     return COLORS[strategies.index(label) % len(COLORS)]
 
 
-def _draw_grid_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
+def _draw_grid_cell(axes: Axes, cell: PhaseDiagramCell, strategies: Sequence[str]) -> None:
     """Fill one cell in a 2-D grid of settings with the color of the strategy that is best there.
 
     The cell is hatched if that strategy's lead is not statistically significant.
@@ -70,27 +70,29 @@ def _draw_grid_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> N
     from matplotlib.patches import Rectangle
 
     corner = (cell.column - 0.5, cell.row - 0.5)
-    if not cell.ranking:
+    if not cell.strategies_by_update_error:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor="white", edgecolor=AXIS_COLOR, hatch="xx", lw=0))
         return
-    color = get_strategy_color(cell.ranking[0], strategies)
+    color = get_strategy_color(cell.strategies_by_update_error[0], strategies)
     if cell.winner is None:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.16, lw=0))
         axes.add_patch(Rectangle(corner, 1, 1, fill=False, edgecolor=color, hatch="///", lw=0, alpha=0.55))
         return
-    margin = min((ratio.mean for ratio in cell.error_ratios_to_best.values()), default=FULL_COLOR_RATIO)
+    margin = min((ratio.mean for ratio in cell.error_ratios_to_best_strategy.values()), default=FULL_COLOR_RATIO)
     strength = min(1.0, log(max(margin, 1.0)) / log(FULL_COLOR_RATIO))
     axes.add_patch(Rectangle(corner, 1, 1, facecolor=color, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
-def _label_best_strategy_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
+def _label_best_strategy_region(axes: Axes, label: str, cells: Sequence[PhaseDiagramCell]) -> None:
     """Write a strategy's name on the largest region of a 2-D grid of settings in which it is significantly best.
 
     If there is no such region, use the largest region in which the strategy ranks first.
     """
     from matplotlib.patheffects import withStroke
 
-    won = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
+    won = [cell for cell in cells if cell.winner == label] or [
+        cell for cell in cells if cell.strategies_by_update_error[:1] == [label]
+    ]
     if not won:
         return
     region = max(_group_adjacent_cells(won), key=len)
@@ -117,7 +119,7 @@ def _label_best_strategy_region(axes: Axes, label: str, cells: Sequence[PhaseCel
     )
 
 
-def _group_adjacent_cells(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]:
+def _group_adjacent_cells(cells: Sequence[PhaseDiagramCell]) -> list[list[PhaseDiagramCell]]:
     """Split grid cells into groups that are connected horizontally or vertically."""
     unvisited = {(cell.column, cell.row): cell for cell in cells}
     regions = []
@@ -151,7 +153,7 @@ def _mark_cells_tested_by_training(axes: Axes, phase_map: PhaseMap) -> None:
         axes.plot(position[0] + 0.36 - 0.19 * k, position[1] - 0.36, color=TEXT_COLOR, zorder=6, **marker)
 
 
-def _label_axes(axes: Axes, x: PhaseAxis, y: PhaseAxis) -> None:
+def _label_axes(axes: Axes, x: PhaseDiagramAxis, y: PhaseDiagramAxis) -> None:
     axes.set_xlim(-0.5, len(x.values) - 0.5)
     axes.set_ylim(-0.5, len(y.values) - 0.5)
     axes.set_xticks(range(len(x.values)), [format_axis_value(value) for value in x.values])
@@ -174,5 +176,5 @@ def _format_legend(phase_map: PhaseMap) -> str:
     strength += "; hatched: no significant winner (95 %)"
     if not phase_map.trials:
         return strength
-    agree = f"{phase_map.confirmed_by_distance.confirmed} of {phase_map.confirmed_by_distance.trials} pairs at borders"
+    agree = f"{phase_map.predictions_confirmed_by_distance.confirmed} of {phase_map.predictions_confirmed_by_distance.trials} pairs at borders"
     return f"{strength}\n● confirmed by training, × not confirmed: {agree}"

@@ -17,7 +17,7 @@ from fedsim.system.plot_style import TEXT_COLOR
 
 
 @dataclass(frozen=True)
-class ClusterAssignments:
+class ClientClusterAssignments:
     """The cluster that each client belonged to over the rounds of a clustered federated learning run.
 
     Attributes
@@ -33,7 +33,7 @@ class ClusterAssignments:
     linkage: npt.NDArray[np.float64]
 
 
-def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | None:
+def read_cluster_assignments(store: Store, run: str) -> ClientClusterAssignments | None:
     """Read each client's cluster per round from the results database. Returns None if the run had a single model."""
     by_round = store.vectors(run, "cluster")
     if not by_round or all((clusters == 0).all() for clusters in by_round.values()):
@@ -42,10 +42,12 @@ def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | Non
     last = max(trees, default=0)
     linkage = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
     cluster_ids = np.stack([*by_round.values()], axis=1).astype(np.int64)
-    return ClusterAssignments(np.array([*by_round]), cluster_ids, leaves.get(last, np.zeros(0, np.int64)), linkage)
+    return ClientClusterAssignments(
+        np.array([*by_round]), cluster_ids, leaves.get(last, np.zeros(0, np.int64)), linkage
+    )
 
 
-def draw_clusters(runs: Sequence[tuple[str, ClusterAssignments]], width: float) -> bytes:
+def draw_client_clusters(runs: Sequence[tuple[str, ClientClusterAssignments]], width: float) -> bytes:
     """Return a PNG that shows each client's cluster over the rounds of clustered federated learning runs.
 
     A run's dendrogram, if any, is drawn next to it. Clients are ordered like the dendrogram's leaves, or otherwise by
@@ -96,7 +98,7 @@ def _format_round_tick(rounds: npt.NDArray[np.int64], at: float, _: int | None =
     return str(rounds[int(at)]) if 0 <= at < len(rounds) and at == int(at) else ""
 
 
-def _draw_dendrogram(axes: Any, assignments: ClusterAssignments, title: str) -> npt.NDArray[np.int64]:
+def _draw_dendrogram(axes: Any, assignments: ClientClusterAssignments, title: str) -> npt.NDArray[np.int64]:
     """Draw the dendrogram of a hierarchical clustering of clients, and return its leaves from top to bottom."""
     from scipy.cluster.hierarchy import dendrogram
 

@@ -49,7 +49,7 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     except (KeyError, ValueError) as error:
         text = " ".join(str(error).split())
         raise ScenarioError(f"{project}: this file is not a valid Flower app configuration: {text}") from error
-    values = read_overrides(overrides)
+    values = parse_run_config_overrides(overrides)
     options = ", ".join(config) or "none"
     problems = [
         f"--run-config: {key}: the app has no such option; it has {options}{did_you_mean(key, config)}"
@@ -61,12 +61,12 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     return FlowerApp(folder.absolute(), server, client, {**config, **values})
 
 
-def read_overrides(overrides: Sequence[str]) -> dict[str, Any]:
+def parse_run_config_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     """Parse `--run-config` values: `key=value` pairs or TOML files. Text that Flower would silently ignore is an error.
 
-    >>> read_overrides(["rounds=5 lr=0.1", 'train.name="a b"'])
+    >>> parse_run_config_overrides(["rounds=5 lr=0.1", 'train.name="a b"'])
     {'rounds': 5, 'lr': 0.1, 'train.name': 'a b'}
-    >>> read_overrides(["rounds=five lr"])
+    >>> parse_run_config_overrides(["rounds=five lr"])
     Traceback (most recent call last):
     ...
     fedsim.core.errors.ScenarioError: --run-config: lr: expected key=value with a number, true, false or "text"

@@ -25,7 +25,7 @@ from flwr.supercore import log
 from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, copy_message
 from fedsim.backends.flower.app_participation import AppParticipation
-from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
+from fedsim.backends.grid import FIRST_NODE_ID, FixedNodeSetGrid
 from fedsim.core import ClusterLostError
 
 ASSIGNED_HOST_WAIT_FRACTION = 0.25
@@ -51,7 +51,7 @@ class PendingMessage:
         return self.message.metadata.message_id
 
 
-class AppGrid(FixedGrid):
+class AppGrid(FixedNodeSetGrid):
     """A thread-safe message queue between a Flower ServerApp and the worker processes that run the ClientApp.
 
     The callback `on_idle` is called whenever no work remains, before the last reply is delivered.
@@ -110,7 +110,7 @@ class AppGrid(FixedGrid):
             None if self.participation is None else set(self.participation.list_available_nodes(is_poll=False).tolist())
         )
         if self.participation is not None:
-            self.participation.count_training_batch(messages)
+            self.participation.count_round_if_train_messages(messages)
         for message in messages:
             with self._changed:
                 self._raise_if_app_stopped()
@@ -128,7 +128,7 @@ class AppGrid(FixedGrid):
                     log(ERROR, "; ".join(problems))
                     continue
                 if self.participation is not None and available is not None:
-                    self.participation.record_invitation(message, node)
+                    self.participation.record_selected_node(message, node)
                     if node not in available:
                         key, error_kind = message.metadata.message_id, "node_unavail"
                         self._sent[key] = message

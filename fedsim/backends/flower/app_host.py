@@ -35,7 +35,7 @@ class AppHost:
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
         numerics.set_reproducible_numerics()
-        set_task_identity()
+        set_flower_task_identity()
         self.seed = seed
         self.folder = app.folder
         self.app: ClientApp = import_app_component(app, "clientapp")
@@ -121,7 +121,7 @@ class _CapturingStream(TextIOBase):
         return len(text)
 
 
-def set_task_identity() -> None:
+def set_flower_task_identity() -> None:
     """Set Flower's task identity for this process. Flower cannot create a Message without one."""
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
 

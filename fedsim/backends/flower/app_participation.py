@@ -65,7 +65,7 @@ class AppParticipation:
         self._lock = threading.RLock()  # reentrant, because `list_available_nodes` calls `close` with the lock held
 
     @contextmanager
-    def configuring_round(self, round: int) -> Iterator[None]:
+    def selecting_round_clients(self, round: int) -> Iterator[None]:
         """Set the current round. Use this context manager while the Flower strategy selects the round's clients."""
         with self._lock:
             self._round, self._polls = round, 0
@@ -94,13 +94,13 @@ class AppParticipation:
                 self._current.available = available
             return available
 
-    def record_invitation(self, message: Message, node: int) -> None:
+    def record_selected_node(self, message: Message, node: int) -> None:
         """Record that a node was asked to train in the current round. Other types of message are ignored."""
         if message.metadata.message_type.startswith(MessageType.TRAIN) and self._current is not None:
             with self._lock:
                 self._current.invited.add(node)
 
-    def count_training_batch(self, messages: Iterable[Message]) -> None:
+    def count_round_if_train_messages(self, messages: Iterable[Message]) -> None:
         """Count one more round if the messages that a Flower ServerApp sends together include a training message.
 
         This count numbers the rounds of a ServerApp that has its own loop instead of `Strategy.start`.
@@ -170,7 +170,7 @@ class AppParticipation:
     def _wrap_configure_to_track_round(self, configure: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(configure)
         def configure_round(server_round: int, *args: Any, **kwargs: Any) -> Any:
-            with self.configuring_round(server_round):
+            with self.selecting_round_clients(server_round):
                 # Consume a generator here, or it would run after the block has ended.
                 return list(configure(server_round, *args, **kwargs))
 

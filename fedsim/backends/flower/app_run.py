@@ -23,7 +23,11 @@ from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, Rem
 from fedsim.backends.flower.app_participation import AppParticipation
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
-from fedsim.clients.custom.generators import get_generator_states, restore_generator_states, seeded_generators
+from fedsim.clients.custom.generators import (
+    get_generator_states,
+    restore_generator_states,
+    temporarily_seed_random_generators,
+)
 from fedsim.core import ClusterLostError, ScenarioError
 
 NODE_WAIT_FUNCTIONS = {"sample_nodes": ("min_available_nodes", "sample_size"), "wait_for": ("num_clients",)}
@@ -75,7 +79,7 @@ def _run_app_in_this_process(app: FlowerApp, num_nodes: int, seed: int, world: A
     grid = AppGrid(app, num_nodes, 1, restore_random_state, world)
     with _running_server_app(app, grid, seed) as server:
         while server.is_alive():
-            server.raise_if_stuck()
+            server.raise_if_server_app_is_stuck()
             work = grid.wait_for_message(0)
             if work is None:
                 continue
@@ -107,7 +111,7 @@ def _run_app_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, w
             ).start()
         with _running_server_app(app, grid, seed) as server:
             while server.is_alive():
-                server.raise_if_stuck()
+                server.raise_if_server_app_is_stuck()
                 server.wait(1.0)
         return server.seconds
     finally:
@@ -200,7 +204,7 @@ class _ServerAppThread:
         """Wait up to `seconds` for the ServerApp to finish."""
         self._thread.join(seconds)
 
-    def raise_if_stuck(self) -> None:
+    def raise_if_server_app_is_stuck(self) -> None:
         """Raise an error if a worker process has died, or if the ServerApp waits for more nodes than exist.
 
         Flower would wait forever, but no further nodes can connect to a simulation.
@@ -227,7 +231,7 @@ def _running_server_app(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_S
     """Run the ServerApp during the block, and raise its exception, if any, afterward."""
     server = _ServerAppThread(app, grid)
     with (
-        seeded_generators(seed, 0, 0),
+        temporarily_seed_random_generators(seed, 0, 0),
         nullcontext() if grid.participation is None else grid.participation.recording_rounds(),
     ):
         server.start()

@@ -25,13 +25,13 @@ from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
 from fedsim.clients.custom.generators import get_generator_states, restore_generator_states
-from fedsim.clients.custom.kernel import BroadcastVectors, CustomResult, convert_metrics
+from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
 from fedsim.clients.custom.model import FlatVectorModule
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters
 from fedsim.core.flower_project import FlowerProject, find_learning_rate_option
 from fedsim.plugins.errors import PluginError
-from fedsim.system.files import atomic_folder
+from fedsim.system.files import create_folder_atomically
 
 NUM_EXAMPLES_KEY = "num-examples"
 
@@ -63,14 +63,14 @@ class ClientAppTraining:
 
         Raise ScenarioError if the import fails.
         """
-        app = FlowerApp(self.locate_folder(), "", self.project.client_app, self.run_config)
+        app = FlowerApp(self.locate_app_source_folder(), "", self.project.client_app, self.run_config)
         return _ClientAppTrainer(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
         """Return the text that names this ClientApp as the training method in the run's log."""
         return f"the ClientApp of {self.project.folder.name}"
 
-    def locate_folder(self) -> Path:
+    def locate_app_source_folder(self) -> Path:
         """Return a folder on this machine that holds the Flower app's source files.
 
         This is the app's original folder if it has identical files here. Otherwise it is a temporary copy.
@@ -85,7 +85,7 @@ class ClientAppTraining:
         digest = sha256(b"\0".join(name.encode() + b"\0" + text for name, text in sorted(self.sources.items())))
         copy = Path(gettempdir(), f"fedsim-app-{digest.hexdigest()[:16]}")
         if not copy.is_dir():
-            with atomic_folder(copy) as temporary:  # Two hosts on one machine may write it at the same time.
+            with create_folder_atomically(copy) as temporary:  # Two hosts on one machine may write it at the same time.
                 for name, text in self.sources.items():
                     (temporary / name).parent.mkdir(parents=True, exist_ok=True)
                     (temporary / name).write_bytes(text)
@@ -105,13 +105,13 @@ class _ClientAppTrainer:
     ) -> None:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
         self._location = str(plan.project.client_app_file or plan.project.folder)
-        self._legacy = legacy_client.is_legacy(host.app)
+        self._legacy = legacy_client.is_legacy_client_app(host.app)
         rate = find_learning_rate_option(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
     def train(
         self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomResult:
+    ) -> CustomTrainingResult:
         """Train one client by sending a training message to the ClientApp, and return the client's update."""
         config: dict[str, Any] = {"lr": self._work.get_lr(round) if self._lr is None else self._lr}
         config |= {**self._plan.train_config, "server-round": round}
@@ -121,14 +121,14 @@ class _ClientAppTrainer:
             arrays[name] = ArrayView(values)
         content = RecordDict({"arrays": arrays, "config": ConfigRecord(config)})
         if self._legacy:
-            content = legacy_client.to_fit_arguments(content)
+            content = legacy_client.message_to_fit_arguments(content)
         message = Message(content, dst_node_id=FIRST_NODE_ID + client, message_type=MessageType.TRAIN)
         # The id has no setter. Flower's own ids would differ between runs.
         message.metadata.__dict__["_message_id"] = f"{round:x}-{client:x}"
         generator_states = get_generator_states()  # the random generators are global, so restore them afterward
         try:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
-            with gpu.hiding_gpus_on_cpu(self._model.device):
+            with gpu.hide_gpus_if_device_is_cpu(self._model.device):
                 reply, new_context = self._host.handle(
                     message, self._create_context(client, state), (client + 1, round)
                 )
@@ -138,7 +138,9 @@ class _ClientAppTrainer:
             raise PluginError(self._summarize_traceback(str(reply.error.reason)))
         reply_content = reply.content
         if self._legacy:
-            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], NUM_EXAMPLES_KEY, self._location)
+            reply_content = legacy_client.fit_result_to_reply(
+                reply_content, [*arrays], NUM_EXAMPLES_KEY, self._location
+            )
         return self._parse_training_reply(reply_content, [*arrays], start, _serialize_client_state(new_context.state))
 
     def _create_context(self, client: int, state: bytes | None) -> Context:
@@ -163,7 +165,7 @@ class _ClientAppTrainer:
 
     def _parse_training_reply(
         self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes
-    ) -> CustomResult:
+    ) -> CustomTrainingResult:
         """Validate the ClientApp's reply, and convert it to the client's training result.
 
         `names` are the keys of the arrays that the app received.
@@ -191,8 +193,13 @@ class _ClientAppTrainer:
             arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
         trained = self._model.load_state_dict(arrays, self._location, "of the arrays in the reply,")
         delta = self._model.require_finite(trained - start[: self._model.layout.size], self._location)
-        return CustomResult(
-            delta, self._model.read_buffers(), 1, int(examples), convert_metrics(metrics, self._location), state
+        return CustomTrainingResult(
+            delta,
+            self._model.read_buffers(),
+            1,
+            int(examples),
+            convert_user_metrics_to_floats(metrics, self._location),
+            state,
         )
 
 

@@ -20,9 +20,9 @@ from fedsim.backends.host import Host
 from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core.config.inputs import HashedInput
+from fedsim.core.config.inputs import HashedInputFile
 from fedsim.core.sums import DELTA
-from fedsim.system.remote_folder import CheckpointURL, call_node_method
+from fedsim.system.remote_folder import CheckpointURL, call_node_with_remote_checkpoint
 
 NODE_RECORD = "node"
 TIMING_RECORD = "timing"
@@ -50,7 +50,7 @@ class NodeApp(ClientApp):
     def __init__(
         self,
         get_host: Callable[[Context], Host],
-        get_input_files: Callable[[Context], Sequence[HashedInput]] = lambda context: (),
+        get_input_files: Callable[[Context], Sequence[HashedInputFile]] = lambda context: (),
     ) -> None:
         super().__init__()
         self.get_host = get_host
@@ -63,7 +63,7 @@ class NodeApp(ClientApp):
         """
         content = message.content
         if records.ACTION_RECORD in content:
-            action, _, _ = records.decode_action(content)
+            action, _, _ = records.decode_node_command(content)
             if action == PARTITION_QUERY:
                 config = context.node_config
                 files = [[list(file.key), file.role, file.path, file.sha256] for file in self.get_input_files(context)]
@@ -72,14 +72,14 @@ class NodeApp(ClientApp):
                     "part": config.get("partition-id", NO_PARTITION),
                     "parts": config.get("num-partitions", 0),
                 }
-                return Message(records.encode_action(PARTITION_QUERY, description), reply_to=message)
+                return Message(records.encode_node_command(PARTITION_QUERY, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
         index = int(str(content.config_records.pop(NODE_RECORD)["index"]))
         host = self.get_host(context)
         node = host.nodes[index]
         _load_client_state(node, host, context)
         if records.ACTION_RECORD in content:
-            reply = _call_node_method(node, action, records.decode_call_values(content))
+            reply = _call_node_method(node, action, records.decode_remote_call_values(content))
         else:
             began = perf_counter()
             reply = host.handle(index, content)
@@ -121,7 +121,7 @@ def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     )
     if action not in QUERY_METHODS and values[0] is not None:
         values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
-    return records.encode_call_values(action, [call_node_method(node, action, values)])
+    return records.encode_remote_call_values(action, [call_node_with_remote_checkpoint(node, action, values)])
 
 
 class CachedHostFactory:

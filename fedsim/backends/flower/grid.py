@@ -20,7 +20,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends import records
 from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
-from fedsim.core.config.inputs import HashedInput, describe_input_changes
+from fedsim.core.config.inputs import HashedInputFile, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
 POLL_INTERVAL_S, CONNECTION_CHECK_S, WAIT_NOTICE_S = 0.02, 1.0, 10.0
@@ -61,7 +61,7 @@ class FlowerGrid(NodeGrid):
         check_alive: Callable[[], None] = lambda: None,
         notice: NoticeCallback | None = None,
         training: str = "",
-        inputs: Sequence[HashedInput] = (),
+        inputs: Sequence[HashedInputFile] = (),
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
@@ -96,14 +96,16 @@ class FlowerGrid(NodeGrid):
             self._seen.update(new)
             for flower_id in new:
                 question = Message(
-                    records.encode_action(PARTITION_QUERY, {}), dst_node_id=flower_id, message_type=MessageType.QUERY
+                    records.encode_node_command(PARTITION_QUERY, {}),
+                    dst_node_id=flower_id,
+                    message_type=MessageType.QUERY,
                 )
                 for message_id in self.flower_grid.push_messages([question]):
                     questions[message_id] = flower_id
             for reply in self.flower_grid.pull_messages(list(questions)) if questions else ():
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
-                    fields = records.decode_action(reply.content)[1]
+                    fields = records.decode_node_command(reply.content)[1]
                     self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
                     self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
                 elif reply.error.code not in LOST_NODE_CODES:
@@ -134,7 +136,7 @@ class FlowerGrid(NodeGrid):
 
     def _check_input_files_match(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Reject a SuperNode whose input files differ from the server's."""
-        node_inputs = [HashedInput(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
+        node_inputs = [HashedInputFile(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
         lines = describe_input_changes(self.inputs, node_inputs) if node_inputs else []
         if lines:
             where = f"SuperNode with partition-id {part}"
@@ -252,14 +254,16 @@ class FlowerGrid(NodeGrid):
 
         `arguments` maps each node to its arguments. `method` is `save`, `restore` or a query, such as `get_lane_size`.
         """
-        self.check_state_intact(method)
+        self.check_client_state_not_lost(method)
         self._wait_for_replies()
         for node, node_arguments in arguments.items():
             if method in ("save", "restore") and node_arguments[0] is not None:
                 node_arguments = (str(node_arguments[0]), *node_arguments[1:])
-            content = records.encode_call_values(method, node_arguments)
+            content = records.encode_remote_call_values(method, node_arguments)
             self._waiting.append(_PendingNodeRequest(f"{method}-{node}", node, content, MessageType.QUERY))
-        answers = {node: records.decode_call_values(content)[0] for node, content in self._wait_for_replies().values()}
+        answers = {
+            node: records.decode_remote_call_values(content)[0] for node, content in self._wait_for_replies().values()
+        }
         self.has_lost_state = False
         return answers
 

@@ -16,19 +16,19 @@ from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddic
 from fedsim.plugins.errors import PluginError
 
 
-def is_legacy(app: ClientApp) -> bool:
+def is_legacy_client_app(app: ClientApp) -> bool:
     """Return whether a ClientApp uses Flower's older interface, `ClientApp(client_fn)`."""
     return app._call is not None  # Flower distinguishes the two kinds in the same way
 
 
-def to_fit_arguments(content: RecordDict) -> RecordDict:
+def message_to_fit_arguments(content: RecordDict) -> RecordDict:
     """Convert a training message's `arrays` and `config` to the arguments of `Client.fit` in Flower's older API."""
     arrays = [array.numpy() for array in content.array_records["arrays"].values()]
     scalars = {name: value for name, value in content.config_records["config"].items() if not isinstance(value, list)}
     return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), scalars), keep_input=False)
 
 
-def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
+def fit_result_to_reply(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
     """Convert the result of `fit` in Flower's older client API to a reply in Flower's message API.
 
     `names` gives the keys for the returned model arrays. `examples` is the metric key for the number of examples.

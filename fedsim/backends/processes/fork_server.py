@@ -28,7 +28,7 @@ from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
-from fedsim.system.garbage_collection import long_lived_allocations, raise_gc_threshold
+from fedsim.system.garbage_collection import exempting_objects_from_gc, raise_gc_threshold
 
 REQUEST = struct.Struct("=128sq")
 """A request to the fork server: a function to run in a new worker, or an empty name and the pid of a worker to stop."""
@@ -149,7 +149,7 @@ def _run_fork_server_loop(descriptor: int, preload: Sequence[str]) -> NoReturn:
     raise_gc_threshold()
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
-    with long_lived_allocations():
+    with exempting_objects_from_gc():
         for name in preload if hasattr(os, "fork") else ():
             import_module(name)
     with suppress(ConnectionError):

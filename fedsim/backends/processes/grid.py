@@ -10,14 +10,14 @@ from flwr.app import RecordDict
 from fedsim.backends import records
 from fedsim.backends.grid import CollectedReplies, PendingTasks, RoundWork
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import HostedGrid, HostJob
+from fedsim.backends.hosted_grid import HostJob, WorkerPoolGrid
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.backends.processes.work_stealing import ClientCostFunction, balance_load, merge_replies
 from fedsim.backends.processes.worker import Worker
 
 
-class ProcessGrid(HostedGrid):
+class ProcessGrid(WorkerPoolGrid):
     """Trains clients in worker processes on this machine, and replaces workers that die or freeze.
 
     Tasks and replies are pickled directly, so workers load Flower only for the messages of its built-in strategies.
@@ -42,13 +42,13 @@ class ProcessGrid(HostedGrid):
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._cost = cost
-        self.hosts = ProcessHosts(self.worker_type, plan, data, self.required_nodes_by_host, fork_server, self.notice)
+        self.hosts = ProcessHosts(self.worker_type, plan, data, self.assignable_nodes_by_host, fork_server, self.notice)
 
-    def send_work(self, work: RoundWork) -> PendingTasks:
+    def send_training_tasks(self, work: RoundWork) -> PendingTasks:
         """Send a round's training tasks to the worker processes, without wrapping them in Flower messages."""
         if not isinstance(work, Mapping):
-            return super().send_work(work)
-        host_of = self.choose_hosts(work.items())
+            return super().send_training_tasks(work)
+        host_of = self.choose_host_for_each_node(work.items())
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
         else:
@@ -58,13 +58,13 @@ class ProcessGrid(HostedGrid):
         return PendingTasks([*sent], work)
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Wait for the replies to the tasks from `send_work`, and return them with each worker's training time."""
+        """Wait for the replies to the tasks from `send_training_tasks`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather_replies(sent.ids).values()  # Tasks are answered with `Reply` objects.
         return CollectedReplies(merge_replies(replies), self.host_seconds)
 
-    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
+    def build_host_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[HostJob]:
         """Group a round's training tasks or Flower messages into one job per worker process, sorted by node."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
@@ -103,4 +103,8 @@ def _decode_if_training_task(request: Any) -> Any:
 
     Other requests, such as the messages of Flower's built-in strategies, are returned unchanged.
     """
-    return records.decode_task(request) if isinstance(request, RecordDict) and records.is_task(request) else request
+    return (
+        records.decode_task(request)
+        if isinstance(request, RecordDict) and records.is_training_task(request)
+        else request
+    )

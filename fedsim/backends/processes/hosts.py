@@ -21,10 +21,10 @@ from fedsim.backends.heartbeat import WAIT_NOTICE_S, HeartbeatTimer
 from fedsim.backends.host import HostSettings
 from fedsim.backends.hosted_grid import LostError, format_host_name, suggest_memory_savings
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.backends.processes.transport import PackedValue, SharedMemoryPacker
+from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
-from fedsim.plugins.reference import attach_sources
+from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.portable import count_oom_kills
 from fedsim.system.signals import get_stop_signals
 
@@ -67,7 +67,7 @@ class HostProcess:
             # Drain the pipe. b"" means that the host has ended, which its connection reports.
             while os.read(self.heartbeat_fd, 4096):
                 heartbeat = True
-        return self.heartbeat_timer.record_check(heartbeat=heartbeat)
+        return self.heartbeat_timer.record_heartbeat_check(heartbeat=heartbeat)
 
     def close(self) -> None:
         """Close the connection and kill the process. It is safe to call this twice."""
@@ -112,7 +112,7 @@ class ProcessHosts:
         # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
         self._start_packer = SharedMemoryPacker()
         # cloudpickle can serialize classes that are defined in the user's script.
-        (self._start,) = self._start_packer.write([(worker, plan, attach_sources(data))], cloudpickle.dumps)
+        (self._start,) = self._start_packer.write([(worker, plan, attach_class_source_code(data))], cloudpickle.dumps)
         # Fork all hosts before waiting for any, so that they start in parallel.
         self.processes = [self._fork_worker_process(host) for host in range(len(nodes_of))]
         self.training = ""
@@ -125,9 +125,9 @@ class ProcessHosts:
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
         """Start a method call in a worker process, and return the call's number to pass to `wait`."""
-        return self.send(host, method, self.packer.pack_without_writing(arguments))
+        return self.send(host, method, self.packer.pack_without_changing_memory(arguments))
 
-    def send(self, host: int, method: str, packed: PackedValue) -> int:
+    def send(self, host: int, method: str, packed: PickledValueWithArrays) -> int:
         """Start a call to a worker process with arguments that are already serialized. Return the call's number."""
         number, handle = next(self._call_numbers), self.processes[host]
         with get_stop_signals().defer_signals(), suppress(OSError):  # A host that has ended is detected in `wait`.
@@ -178,7 +178,7 @@ class ProcessHosts:
         except (OSError, ValueError) as error:
             raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({error})") from error
 
-    def wait_and_copy(self, reference: int, host: int, doing: str) -> Any:
+    def wait_for_result_copy(self, reference: int, host: int, doing: str) -> Any:
         """Wait for the result of a call to a worker process, and return a copy that later calls cannot overwrite."""
         return self._unpack_result(self._wait_for_result(reference, host, doing), host, copy=True)
 
@@ -204,13 +204,13 @@ class ProcessHosts:
         if not self._fork_server.is_alive:  # The fork server was killed, and its hosts with it.
             self._fork_server = self._own_fork_server = ForkServer()
         handle = HostProcess(*self._fork_server.fork())
-        packed = self.packer.pack_without_writing(
+        packed = self.packer.pack_without_changing_memory(
             (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
         )
         # Regular calls are numbered from 1, so these numbers are free.
         for number, method, arguments in (
             (0, "open", packed),
-            (-1, "report_startup", self.packer.pack_without_writing(())),
+            (-1, "report_startup", self.packer.pack_without_changing_memory(())),
         ):
             with suppress(OSError):
                 handle.connection.send_bytes(pickle.dumps((number, method, arguments)))
@@ -226,12 +226,12 @@ class ProcessHosts:
         """
         try:
             for number in (0, -1):
-                description = self.wait_and_copy(number, host, "start")
+                description = self.wait_for_result_copy(number, host, "start")
         except LostError as lost:
             kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             raise kind(f"{self.name(host)} cannot start: {lost}") from lost
         self.processes[host].has_started = True
-        self.processes[host].heartbeat_timer.record_check(heartbeat=True)
+        self.processes[host].heartbeat_timer.record_heartbeat_check(heartbeat=True)
         return str(description)
 
     def _stop_host(self, host: int) -> None:

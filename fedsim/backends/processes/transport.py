@@ -26,7 +26,7 @@ BufferKey = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class PackedValue:
+class PickledValueWithArrays:
     """A pickled value with its arrays stored separately, each either as bytes or as a location in shared memory."""
 
     body: bytes
@@ -55,7 +55,7 @@ class SharedMemoryPacker:
     True
     >>> first.read(reader)[1].sum()
     np.float64(49995000.0)
-    >>> packer.pack_without_writing(("c", same)).arrays == first.arrays
+    >>> packer.pack_without_changing_memory(("c", same)).arrays == first.arrays
     True
     >>> packer.close()
     """
@@ -65,7 +65,7 @@ class SharedMemoryPacker:
         self._shared_refs: dict[BufferKey, SharedArrayRef] = {}
         self._live_arrays: list[Bytes] = []
 
-    def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PackedValue]:
+    def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PickledValueWithArrays]:
         """Pickle values and write their large arrays to shared memory.
 
         The results of an earlier `write` become invalid.
@@ -83,15 +83,15 @@ class SharedMemoryPacker:
             self._shared_refs = dict(zip(large, self._shared.write(self._live_arrays), strict=True))
         return [self._build_packed_value(body, arrays) for body, arrays in pickled]
 
-    def pack_without_writing(self, value: Any) -> PackedValue:
+    def pack_without_changing_memory(self, value: Any) -> PickledValueWithArrays:
         """Pickle a value for another process, and leave the shared memory unchanged.
 
         An array that the last `write` put into shared memory is sent as a reference. Other arrays are copied.
         """
         return self._build_packed_value(*_pickle_with_buffers(value, pickle.dumps))
 
-    def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PackedValue:
-        return PackedValue(
+    def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PickledValueWithArrays:
+        return PickledValueWithArrays(
             body,
             tuple(self._shared_refs.get(_get_array_address_and_size(buffer)) or buffer.tobytes() for buffer in arrays),
         )

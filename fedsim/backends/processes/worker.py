@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host import Host, HostSettings
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.processes.transport import PackedValue, SharedMemoryPacker
+from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
 from fedsim.core import ClientData, FedsimError
@@ -54,8 +54,8 @@ class Worker:
         return gpu.get_gpu_name()
 
     def handle_all(
-        self, calls: Sequence[Any], published: Sequence[PackedValue]
-    ) -> tuple[list[Any], float, list[PackedValue]]:
+        self, calls: Sequence[Any], published: Sequence[PickledValueWithArrays]
+    ) -> tuple[list[Any], float, list[PickledValueWithArrays]]:
         """Run this worker's training tasks for one round.
 
         Return the replies, the seconds taken, and the location of the models that other workers need for gossip. These

@@ -99,7 +99,7 @@ class ClusterGrowthMonitor:
         self._updated = time.monotonic()
         self._idle_updates = 0
 
-    def has_finished(self) -> bool:
+    def has_stopped_adding_machines(self) -> bool:
         """Return whether the autoscaler has stopped adding machines. Call this at least once per status update."""
         current = read_autoscaler_status()
         if current is None:

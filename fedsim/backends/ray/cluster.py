@@ -71,7 +71,7 @@ def list_dead_services() -> list[str]:
     return [name for kind, name in names.items() if kind in ended]
 
 
-class ClusterLossDetector:
+class ClusterFailureDetector:
     """Detects that the Ray cluster has stopped. `advice` is appended to the error message and says how to continue."""
 
     def __init__(self, advice: str) -> None:
@@ -105,7 +105,7 @@ class ClusterLossDetector:
         return ClusterLostError(f"the Ray cluster is lost: {reason}; {self._advice}")
 
 
-def count_hosts(
+def choose_number_of_hosts(
     requested: int | Literal["auto"],
     num_nodes: int,
     gpus_per_host: float,
@@ -153,7 +153,7 @@ def count_hosts(
         growth = autoscaler.ClusterGrowthMonitor()
         while True:
             # The status is read first, so that a machine that has just left the pending list is counted below.
-            finished = not grow or growth.has_finished()
+            finished = not grow or growth.has_stopped_adding_machines()
             fits, shortage = _count_hosts_that_fit_cluster(needed, others)
             now = time.monotonic()
             timed_out = now - began >= capacity_timeout_s

@@ -11,10 +11,10 @@ from ray.exceptions import ObjectLostError, RayTaskError
 
 from fedsim.backends import records
 from fedsim.backends.host import HostSettings
-from fedsim.backends.hosted_grid import HostedGrid, HostJob, LostError
+from fedsim.backends.hosted_grid import HostJob, LostError, WorkerPoolGrid
 from fedsim.backends.ray import transport
 from fedsim.backends.ray.hosts import HostActor, RayHosts
-from fedsim.backends.ray.transport import LargeRecord, NodeCall, RayJob, SharedRecordRef
+from fedsim.backends.ray.transport import LargeArrayRecord, NodeCall, RayJob, SharedRecordRef
 from fedsim.backends.shared_memory import SharedMemory
 from fedsim.core.errors import ClusterLostError, HostLostError
 
@@ -34,12 +34,12 @@ class _HostActor(HostActor):
         locations of the replies' large arrays. The reference is inside a list, so that Ray does not send the models to
         the main process.
         """
-        requests = [transport.unpack_call(call, attachments, self.reader) for call in calls]
-        are_tasks = all(records.is_task(content) for _, content in requests)
+        requests = [transport.unpack_node_message(call, attachments, self.reader) for call in calls]
+        are_tasks = all(records.is_training_task(content) for _, content in requests)
         replies, seconds, publications = self.host.handle_all(requests, attachments[num_large:])
         # Flower's built-in strategies may keep a reply, so it must not lie in memory that is overwritten.
         shared_refs = (
-            transport.detach_large_records(replies, self.shared)
+            transport.detach_large_reply_arrays(replies, self.shared)
             if are_tasks and self.shares_memory
             else [{}] * len(replies)
         )
@@ -47,10 +47,10 @@ class _HostActor(HostActor):
 
     def train_single_client(self, call: NodeCall, client: int, *attachments: Any) -> None:
         """Train one client of a task on its own, to find out whether that client crashes the actor."""
-        self.host.train_single_client(*transport.unpack_call(call, attachments, self.reader), client)
+        self.host.train_single_client(*transport.unpack_node_message(call, attachments, self.reader), client)
 
 
-class RayGrid(HostedGrid):
+class RayGrid(WorkerPoolGrid):
     """Trains clients in Ray actors. Each actor reserves CPUs, GPUs and any custom resources from `engine.classes`."""
 
     kind = "ray"
@@ -75,7 +75,7 @@ class RayGrid(HostedGrid):
             self.actor_type,
             plan,
             data,
-            self.required_nodes_by_host,
+            self.assignable_nodes_by_host,
             cpus=cpus_per_host,
             gpus=gpus_per_host,
             resources=self.resources,
@@ -83,9 +83,11 @@ class RayGrid(HostedGrid):
             notice=self.notice,
         )
 
-    def build_jobs(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[HostJob]:
+    def build_host_jobs(
+        self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]
+    ) -> Iterable[HostJob]:
         """Build one job for each Ray actor. Large arrays are sent separately, through shared memory on this machine."""
-        large: dict[int, LargeRecord] = {}
+        large: dict[int, LargeArrayRecord] = {}
         jobs = [transport.build_ray_job(host, round, contents, large) for host, (round, contents) in shares.items()]
         if large and self.hosts.local_hosts:
             transport.write_large_records(self._shared, large.values())
@@ -128,7 +130,7 @@ class RayGrid(HostedGrid):
         """
         replies, seconds, published, shared_refs = answer
         try:
-            transport.attach_large_records(replies, shared_refs, self.hosts.reader)
+            transport.attach_large_reply_arrays(replies, shared_refs, self.hosts.reader)
         except (OSError, ValueError) as error:
             raise LostError(
                 "host-lost", f"{self.hosts.name(job.host)} was lost before its reply was read ({error})"

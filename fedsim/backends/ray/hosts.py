@@ -27,7 +27,7 @@ from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
-from fedsim.plugins.reference import attach_sources
+from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.portable import count_oom_kills, read_command_line, read_free_ram
 
 HEARTBEAT_READ_TIMEOUT_S = 2.0
@@ -77,7 +77,7 @@ class HostActor:
         """Return the model name of the GPU that this actor uses."""
         return gpu.get_gpu_name()
 
-    def reads_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
+    def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:
         """Return whether this actor can read the main process's shared memory, by reading known bytes from it."""
         try:
             self.shares_memory = has_shared_memory() and self.reader.read(shared_ref).tobytes() == expected
@@ -145,13 +145,13 @@ class RayHosts:
         self._base_resources = {"CPU": cpus, "GPU": gpus}
         self.limit_s: float | None = None
         self._versions = version_check.check_versions([{**self._base_resources, **custom} for custom in resources])
-        self._data = ray.put(attach_sources(data))  # one copy per machine, shared by its hosts
+        self._data = ray.put(attach_class_source_code(data))  # one copy per machine, shared by its hosts
         # Ray must not restart an actor: the new one would silently lack the clients' state.
         self._actor_class = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(
             actor
         )
         self._token = uuid4().hex
-        self._cluster = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
+        self._cluster = ray_cluster.ClusterFailureDetector("`fedsim resume` continues from the last checkpoint")
         self._oom_kills = count_oom_kills()
         self._pid_and_node_id: dict[int, tuple[int, str]] = {}
         self.local_hosts: set[int] = set()
@@ -231,7 +231,7 @@ class RayHosts:
                     "hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HEARTBEAT_TIMEOUT_S:g} s"
                 )
 
-    def wait_and_copy(self, reference: Any, host: int, doing: str) -> Any:
+    def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
         """Wait for the result of a call to a Ray actor, and return it.
 
         Unlike the version for worker processes, this makes no copy, because later calls cannot overwrite a Ray result.
@@ -331,7 +331,7 @@ class RayHosts:
         # Being on the same machine is not enough: the host may be in another container.
         expected = uuid4().bytes
         (shared_ref,) = self._test_memory.write([np.frombuffer(expected, np.uint8)])
-        if ray.get(self.actors[host].reads_shared_memory.remote(shared_ref, expected), timeout=FIRST_CALL_TIMEOUT_S):
+        if ray.get(self.actors[host].can_read_shared_memory.remote(shared_ref, expected), timeout=FIRST_CALL_TIMEOUT_S):
             self.local_hosts.add(host)
 
     def _check_software_versions(self, host: int, node: str) -> None:
@@ -391,7 +391,7 @@ class _HeartbeatMonitor:
         except RayError:
             beat = self._last  # no answer counts as no heartbeat
         previous, self._last = self._last, beat
-        return self._silence.record_check(heartbeat=beat != previous)
+        return self._silence.record_heartbeat_check(heartbeat=beat != previous)
 
 
 def _list_ray_nodes() -> list[dict[str, Any]]:

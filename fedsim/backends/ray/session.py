@@ -73,7 +73,7 @@ class RaySession:
         return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
 
 
-def choose_temporary_root() -> str:
+def choose_ray_temp_folder() -> str:
     """Return the folder in which a local Ray session creates its temporary files.
 
     It is the first of `RAY_TMPDIR`, `TMPDIR` and /tmp that is writable and whose path is short enough for Ray's
@@ -122,7 +122,7 @@ def open_ray_session(
     os.environ.update({name: os.environ.get(name, value) for name, value in FIXED_ENVIRONMENT.items()})
     import ray
 
-    folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_temporary_root())) if address == "local" else None
+    folder = Path(tempfile.mkdtemp(prefix="fs-", dir=choose_ray_temp_folder())) if address == "local" else None
     reaper_process = None if folder is None else _start_cleanup_process(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:

@@ -27,7 +27,7 @@ NodeCall = tuple[int, RecordDict, dict[str, int]]
 SharedRecordRef = dict[str, SharedArrayRef]
 
 
-class LargeRecord:
+class LargeArrayRecord:
     """A large Flower `ArrayRecord`, such as the model.
 
     It is sent once, separately from the messages that contain it.
@@ -54,11 +54,11 @@ class LargeRecord:
 class RayJob(HostJob):
     """The work of one Ray actor in one round, with the large arrays that are sent separately from its messages."""
 
-    large_records: list[LargeRecord]
+    large_records: list[LargeArrayRecord]
 
 
 def build_ray_job(
-    host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeRecord]
+    host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], large_records: dict[int, LargeArrayRecord]
 ) -> RayJob:
     """Combine the messages for one Ray actor into a job. Large arrays, such as the model, are sent separately.
 
@@ -66,7 +66,7 @@ def build_ray_job(
     """
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []
-    large: list[LargeRecord] = []
+    large: list[LargeArrayRecord] = []
     positions: dict[int, int] = {}
     for key in keys:
         node, content = share[key]
@@ -77,13 +77,13 @@ def build_ray_job(
                 continue
             if id(record) not in positions:  # a record that several messages share is sent once
                 positions[id(record)] = len(large)
-                large.append(large_records.setdefault(id(record), LargeRecord(record)))
+                large.append(large_records.setdefault(id(record), LargeArrayRecord(record)))
             detached[name] = positions[id(record)]
         calls.append((node, small_records, detached))
     return RayJob(host, round, keys, calls, large_records=large)
 
 
-def unpack_call(
+def unpack_node_message(
     call: NodeCall, attachments: Sequence[ArrayRecord | SharedRecordRef], reader: SharedMemoryReader
 ) -> tuple[int, RecordDict]:
     """Rebuild a Flower message in a Ray actor, by putting back the large arrays that were sent separately.
@@ -96,7 +96,7 @@ def unpack_call(
     return node, content
 
 
-def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> None:
+def write_large_records(shared: SharedMemory, large: Iterable[LargeArrayRecord]) -> None:
     """Write a round's large arrays, such as the model, to shared memory for the Ray actors on this machine."""
     records = list(large)
     for record, shared_refs in zip(
@@ -105,7 +105,7 @@ def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> N
         record.shared_ref = shared_refs
 
 
-def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
+def detach_large_reply_arrays(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, SharedRecordRef]]:
     """Move the large arrays out of a Ray actor's replies into shared memory, and return their locations."""
     names = [[name for name, record in content.items() if _is_large_array_record(record)] for content in contents]
     removed = [content.pop(name) for content, large_names in zip(contents, names, strict=True) for name in large_names]
@@ -113,7 +113,7 @@ def detach_large_records(contents: Sequence[RecordDict], shared: SharedMemory) -
     return [{name: next(shared_refs) for name in large_names} for large_names in names]
 
 
-def attach_large_records(
+def attach_large_reply_arrays(
     contents: Sequence[RecordDict], shared_refs: Sequence[Mapping[str, SharedRecordRef]], reader: SharedMemoryReader
 ) -> None:
     """Complete a Ray actor's replies with the large arrays that the actor left in its shared memory.

@@ -29,12 +29,12 @@ def delete(
     """
     from contextlib import ExitStack
 
-    from fedsim.analysis.frames import choose_store, open_for_writing, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_writing, select_runs
     from fedsim.core.errors import ScenarioError
     from fedsim.engine.run.folder import reopen_run_folder
     from fedsim.store.tags import delete_run_rows
 
-    with open_for_writing(choose_store(runs, store)) as database:
+    with open_database_for_writing(choose_results_database(runs, store)) as database:
         # For a copied folder, the database row belongs to the original.
         rows = select_runs(database.runs(), runs, match_moved_folders=False)
         with_folders = [row for row in rows if _folder_still_holds_run(row)]

@@ -24,14 +24,14 @@ def export(
     --------
     fedsim export runs/short --out short.csv
     """
-    from fedsim.analysis.frames import choose_store, load_and_check_metrics, open_for_reading
+    from fedsim.analysis.frames import choose_results_database, load_and_check_metrics, open_database_for_reading
     from fedsim.core.errors import ScenarioError
     from fedsim.metrics.csv_text import escape_text_cells
 
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):
         raise ScenarioError(f"--format: must be csv or parquet, got {kind or 'nothing'}")
-    with open_for_reading(choose_store(runs, store)) as database:
+    with open_database_for_reading(choose_results_database(runs, store)) as database:
         frame, problems = load_and_check_metrics(database, runs, metric or None)
     if problems:
         raise ScenarioError("\n".join(problems))

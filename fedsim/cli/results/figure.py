@@ -44,7 +44,7 @@ def figure(
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
     from fedsim.analysis.curves.plot import FIGURE_FORMATS, CurveFigure
-    from fedsim.analysis.frames import choose_store, open_for_reading, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
     from fedsim.core import ScenarioError
     from fedsim.system.files import atomic_write
 
@@ -57,7 +57,7 @@ def figure(
         None if scenario is None else scenario.figure, {"x": x, "y": names, "panels": panels, "width": width}
     )
     scenario_store = None if scenario is None else scenario.metrics.store
-    with open_for_reading(choose_store(what, store or scenario_store)) as database:
+    with open_database_for_reading(choose_results_database(what, store or scenario_store)) as database:
         rows = (
             select_runs(database.runs(), what)
             if scenario is None

@@ -25,13 +25,13 @@ def report(
     --------
     fedsim report runs/short --out report.html
     """
-    from fedsim.analysis.frames import choose_store, open_for_reading, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_reading, select_runs
     from fedsim.core import ScenarioError
 
     kind = out.suffix.lower().lstrip(".")
     if kind not in ("html", "png", "pdf", "svg"):
         raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
-    with open_for_reading(choose_store(runs, store)) as database:
+    with open_database_for_reading(choose_results_database(runs, store)) as database:
         rows = select_runs(database.runs(), runs)
         from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write

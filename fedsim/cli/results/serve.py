@@ -57,16 +57,16 @@ def _open_database(store: str) -> tuple[Store, bool]:
     """Open the results database, read-only if it cannot be written. Return it, and whether it is writable."""
     from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
-    from fedsim.analysis.frames import open_for_reading, resolve_store
+    from fedsim.analysis.frames import open_database_for_reading, resolve_database_location
     from fedsim.core import ScenarioError
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    address = resolve_store(store)
+    address = resolve_database_location(store)
     try:
         return Store(address, busy_s=10.0), True
     except (OperationalError, OSError):
-        return open_for_reading(address), False
+        return open_database_for_reading(address), False
     except (SQLAlchemyError, StoreError) as error:
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
         raise ScenarioError(f"{address}: cannot be used as a database: {reason}") from error

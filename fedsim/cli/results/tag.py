@@ -22,14 +22,14 @@ def tag(
     --------
     fedsim tag runs/short best --note "as in the paper"
     """
-    from fedsim.analysis.frames import choose_store, open_for_writing, select_runs
+    from fedsim.analysis.frames import choose_results_database, open_database_for_writing, select_runs
     from fedsim.core.errors import ScenarioError
     from fedsim.store import tags
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
     tags.check_tag(word)
-    with open_for_writing(choose_store([run], store)) as database:
+    with open_database_for_writing(choose_results_database([run], store)) as database:
         ids = [row.run for row in select_runs(database.runs(), [run])]
         if remove:
             count = tags.remove_tag(database, ids, word)

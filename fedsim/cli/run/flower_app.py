@@ -36,9 +36,11 @@ def flower_app(
     --------
     fedsim flower-app examples/flower_client/app --nodes 10 --run-config "num-server-rounds=3"
     """
-    from fedsim.system.terminal import unescaped_output
+    from fedsim.system.terminal import allowing_control_characters
 
-    with unescaped_output():  # Includes the import of Flower, whose logger keeps the stream that is current at import.
+    with (
+        allowing_control_characters()
+    ):  # Includes the import of Flower, whose logger keeps the stream that is current at import.
         from fedsim.backends.flower.app_folder import read_app
         from fedsim.backends.flower.app_run import run_app
 
@@ -46,10 +48,10 @@ def flower_app(
         if participation is None and out is None:
             folder, seconds = None, run_app(app, nodes, hosts=hosts, address=address, seed=seed)
         else:
-            from fedsim.engine.run.flower_app import record_app
+            from fedsim.engine.run.flower_app import run_and_record_flower_app
 
             availability = participation or "{kind: full}"
-            folder, seconds = record_app(
+            folder, seconds = run_and_record_flower_app(
                 app, nodes, availability, hosts=hosts, address=address, seed=seed, out=out, overwrite=overwrite
             )
     typer.echo(f"{path}: done in {seconds:.1f} s on {nodes} nodes, {f'{hosts} hosts' if hosts else 'one process'}")

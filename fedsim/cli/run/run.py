@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, OverwriteRunOption, ScenarioArgument, SetOption, collect_overrides
+from fedsim.cli.options import DeviceOption, OverwriteRunOption, ScenarioArgument, SetOption, collect_scenario_overrides
 
 
 def run(
@@ -28,7 +28,7 @@ def run(
     from fedsim.core import NonFiniteError
     from fedsim.scenario import find_warnings, load
 
-    loaded = load(scenario, collect_overrides(set_, device))
+    loaded = load(scenario, collect_scenario_overrides(set_, device))
     for warning in () if quiet else find_warnings(loaded, single_run=True):
         typer.echo(str(warning), err=True)
 

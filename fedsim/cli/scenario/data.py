@@ -121,7 +121,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
 
     from fedsim.core import TargetSpec
     from fedsim.core.input_fields import find_input_fields
-    from fedsim.data.reading.table_columns import format_names
+    from fedsim.data.reading.table_columns import join_names_for_message
     from fedsim.data.reading.table_texts import TextTable
     from fedsim.data.table import Table
 
@@ -172,9 +172,11 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: DataSumma
         typer.echo(f"features    {shape} {'int64' if targets.has_integer_inputs else 'float32'}")
     if isinstance(scenario.data, Table):
         names, others = scenario.data.list_used_columns(scenario.folder)
-        typer.echo(f"columns     {format_names(names)}")
+        typer.echo(f"columns     {join_names_for_message(names)}")
         if others:
-            typer.echo(f"left out    {format_names([f'{name} ({reason})' for name, reason in others.items()])}")
+            typer.echo(
+                f"left out    {join_names_for_message([f'{name} ({reason})' for name, reason in others.items()])}"
+            )
     if is_text and scenario.data.label is None:
         typer.echo("targets     the next token")
     elif targets.shape or targets.is_regression:

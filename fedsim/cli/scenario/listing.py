@@ -97,12 +97,12 @@ def _describe_entry_point(point: EntryPoint) -> str:
 
 def _format_component_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
     """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
-    from fedsim.scenario.types import get_summary_line
+    from fedsim.scenario.types import get_docstring_summary_line
 
     column = max(map(len, members), default=0) + 4
     lines = []
     for name, cls in members.items():
-        text = get_summary_line(cls) + locations.get(name, "")
+        text = get_docstring_summary_line(cls) + locations.get(name, "")
         parts = wrap(text, max(width - column, 20), break_on_hyphens=False) if width else [text]
         lines.append(f"  {name:<{column - 2}}{parts[0] if parts else ''}".rstrip())
         lines.extend(" " * column + part for part in parts[1:])

@@ -47,7 +47,7 @@ def participation(
     from fedsim.core import EnvironmentInfo, ScenarioError
     from fedsim.participation.devices import build_process_and_clock
     from fedsim.participation.schedules.plots import write_schedule_plots
-    from fedsim.participation.schedules.report import summarize_as_numbers
+    from fedsim.participation.schedules.report import schedule_statistics_to_dict
     from fedsim.participation.schedules.statistics import summarize_process
     from fedsim.scenario import load, slugify
     from fedsim.system.terminal import escape_control_characters
@@ -73,7 +73,7 @@ def participation(
     sample = _pick_evenly_spaced_clients(data.num_clients)
     labels = data.label_counts(sample)
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
-    numbers = summarize_as_numbers(summary, labels, rates)
+    numbers = schedule_statistics_to_dict(summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
     kind = _describe_participation_process(loaded.participation)
@@ -100,17 +100,17 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
 
     def iterate_steps() -> Iterator[ServerStep]:
-        for step in islice(experiment.arrival_schedule.steps(), steps):
+        for step in islice(experiment.update_arrival_schedule.steps(), steps):
             yield step
             if limit_s is not None and step.time_s >= limit_s:
                 return
 
-    counts = statistics.count_arrivals(iterate_steps(), population.num_clients)
+    counts = statistics.compute_arrival_statistics(iterate_steps(), population.num_clients)
     rates = scenario.client.get_lr if experiment.rescales_stored_updates else None
     effective = predict_effective_weights(
         scenario.strategy, population, (step.cohort for step in iterate_steps()), rates
     )
-    numbers = statistics.describe_arrivals(counts, population.weights, effective)
+    numbers = statistics.arrival_statistics_to_dict(counts, population.weights, effective)
     title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
     console = create_console()
@@ -121,7 +121,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     clients = Table("fastest first", box=None, pad_edge=False)
     for name in ("seconds per update", "updates", "target weight", "effective weight"):
         clients.add_column(name, justify="right")
-    for total in statistics.build_totals_table(numbers):
+    for total in statistics.build_arrival_totals_table(numbers):
         totals.add_row(*total)
     for row in statistics.build_client_speed_table(counts, population.weights, effective):
         clients.add_row(*row)
@@ -165,7 +165,7 @@ def _fit_process_to_availability_trace(
     Prints the `participation:` section for a scenario and the errors of the fit, and plots the trace and the fit.
     """
     from fedsim.core import ScenarioError
-    from fedsim.participation.fit import FIT_FUNCTIONS, fit_process, read_trace_availability, save_fit_plot
+    from fedsim.participation.fit import FIT_FUNCTIONS, fit_process_to_trace, read_trace_availability, save_fit_plot
     from fedsim.system.terminal import escape_control_characters
 
     if trace is None:
@@ -180,7 +180,7 @@ def _fit_process_to_availability_trace(
         raise ScenarioError(f"--out: the file name must end in .png, got {out}")
     available, description = read_trace_availability(Path(trace), round_s)
     available = available[:rounds]
-    fitted = fit_process(kind, available)
+    fitted = fit_process_to_trace(kind, available)
     clients = f"{available.shape[1]:,} clients, {100 * available.mean():.3g} % present"
     typer.echo(f"# {escape_control_characters(trace)}: {description}, {clients}")
     for name, error in fitted.errors.items():
@@ -201,7 +201,7 @@ def _print_participation_summary(numbers: dict[str, Any], summary: ScheduleSumma
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.participation.schedules.report import bin_participation_gaps, build_table_rows
+    from fedsim.participation.schedules.report import bin_participation_gaps, build_schedule_statistics_table
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
@@ -211,7 +211,7 @@ def _print_participation_summary(numbers: dict[str, Any], summary: ScheduleSumma
     table.add_column("quantity", no_wrap=True)
     table.add_column("expected", justify="right", no_wrap=True)
     table.add_column("observed", justify="right", no_wrap=True)
-    for row in build_table_rows(numbers):
+    for row in build_schedule_statistics_table(numbers):
         table.add_row(*row)
     console.print(table, markup=False)
     _print_histogram(console, "gaps between participations", bin_participation_gaps(summary))

@@ -35,10 +35,10 @@ def schedule(
     count = rounds or loaded.rounds
     if loaded.buffered_server is not None:
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
-        from fedsim.participation.buffered.file import write_arrivals
+        from fedsim.participation.buffered.file import write_arrival_schedule
 
-        arrivals = build_experiment(replace(loaded, rounds=count)).arrival_schedule
-        digest = write_arrivals(out, arrivals, count)
+        arrivals = build_experiment(replace(loaded, rounds=count)).update_arrival_schedule
+        digest = write_arrival_schedule(out, arrivals, count)
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
     data = loaded.load_data()

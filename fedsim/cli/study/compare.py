@@ -17,12 +17,12 @@ from fedsim.cli.options import (
     ScenarioArgument,
     SeedsOption,
     SetOption,
-    collect_overrides,
+    collect_scenario_overrides,
 )
 from fedsim.cli.study.progress import (
-    exiting_on_signal,
+    exit_on_interrupt_signal,
     print_failed_runs,
-    print_outcome,
+    print_run_outcome,
     print_runs_without_clients,
     print_scenario_warnings,
 )
@@ -100,14 +100,14 @@ def compare(
     from fedsim.study import forking
 
     with forking.prestart_fork_server(seeds, parallel):
-        from fedsim.study.personal_variants import add_personal_variants
-        from fedsim.study.strategies import append_variants, load_with_strategies
+        from fedsim.study.personal_variants import add_personalization_variants
+        from fedsim.study.strategies import append_scenario_variants, load_scenario_with_strategies
 
-        overrides: Sequence[str | tuple[str, Any]] = collect_overrides(set_, device)
-        entries = append_variants(scenario, strategies, variant or [], overrides)
+        overrides: Sequence[str | tuple[str, Any]] = collect_scenario_overrides(set_, device)
+        entries = append_scenario_variants(scenario, strategies, variant or [], overrides)
         if personal is not None:
-            entries, overrides = add_personal_variants(scenario, entries, personal, overrides)
-        loaded = load_with_strategies(scenario, entries, overrides)
+            entries, overrides = add_personalization_variants(scenario, entries, personal, overrides)
+        loaded = load_scenario_with_strategies(scenario, entries, overrides)
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
         print_scenario_warnings(
@@ -129,7 +129,7 @@ def compare(
     ):
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
-    from fedsim.analysis.comparison import build_tables
+    from fedsim.analysis.comparison import build_comparison_tables
     from fedsim.analysis.comparison_files import CSV_FILE, HTML_FILE, JSON_FILE, PDF_FILE, PNG_FILE
     from fedsim.analysis.paper_table import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
     from fedsim.analysis.tuning import TUNING_FILE as TUNING
@@ -137,7 +137,7 @@ def compare(
     from fedsim.study.compare import parse_target
     from fedsim.study.search.tuning import TuningRequest
 
-    with exiting_on_signal():
+    with exit_on_interrupt_signal():
         comparison = run_all(
             loaded,
             seeds=seed_list,
@@ -152,19 +152,19 @@ def compare(
             on_result=None if quiet else print_run_result,
             on_progress=None if quiet else partial(typer.echo, err=True),
         )
-    for table in build_tables(comparison):
+    for table in build_comparison_tables(comparison):
         typer.echo(f"\n{table.as_text()}")
     names = ", ".join((CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE, *([TUNING] if comparison.tuning is not None else [])))
     paper_files = ", ".join((PDF_FILE, TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE))
     typer.echo(f"\n{comparison.folder}/: {names}; for a paper {paper_files}; and a folder for each run")
     for reason in comparison.rerun_reasons:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
-    print_problem_runs(comparison)
+    print_failed_or_empty_runs(comparison)
     if comparison.exit_code:
         raise typer.Exit(comparison.exit_code)
 
 
-def print_problem_runs(comparison: Comparison) -> None:
+def print_failed_or_empty_runs(comparison: Comparison) -> None:
     """Print which runs failed, had no participants, or are missing from the results database."""
     print_failed_runs((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.failed)
     print_runs_without_clients((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in comparison.entries)
@@ -175,4 +175,4 @@ def print_problem_runs(comparison: Comparison) -> None:
 
 def print_run_result(entry: ComparedRun) -> None:
     """Print one line with a finished run's seed, strategy, status and final metrics."""
-    print_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)
+    print_run_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)

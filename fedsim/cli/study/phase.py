@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import exiting_on_signal, print_scenario_warnings
+from fedsim.cli.study.progress import exit_on_interrupt_signal, print_scenario_warnings
 
 
 def phase(
@@ -63,10 +63,10 @@ def phase(
     --------
     fedsim phase mine.yaml --x participation.probabilities=0.1,0.5 --y client.batch_size=4,16 --trials 1 --set rounds=10
     """
-    from fedsim.study.axes import parse_axis, parse_grid
+    from fedsim.study.axes import parse_grid_size, parse_phase_diagram_axis
 
-    columns, rows = parse_grid(grid)
-    x_axis, y_axis = parse_axis("--x", x, columns), parse_axis("--y", y, rows)
+    columns, rows = parse_grid_size(grid)
+    x_axis, y_axis = parse_phase_diagram_axis("--x", x, columns), parse_phase_diagram_axis("--y", y, rows)
 
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
@@ -75,7 +75,7 @@ def phase(
     loaded = load_phase_scenario(scenario, family, set_ or [])
     if not quiet:
         print_scenario_warnings(loaded, (x_axis.key, y_axis.key))
-    with exiting_on_signal():
+    with exit_on_interrupt_signal():
         phase_map = run_all(
             loaded,
             x_axis,
@@ -96,8 +96,10 @@ def phase(
     typer.echo(f"\n{phase_map.as_table().as_text()}")
     if phase_map.trials:
         typer.echo("\nat the borders, compared with the neighboring cell's strategy, the predicted strategy")
-        typer.echo(f"  ended nearer to the model of full participation in {phase_map.confirmed_by_distance}")
-        typer.echo(f"  ended with the lower test loss in {phase_map.confirmed_by_loss}")
+        typer.echo(
+            f"  ended nearer to the model of full participation in {phase_map.predictions_confirmed_by_distance}"
+        )
+        typer.echo(f"  ended with the lower test loss in {phase_map.predictions_confirmed_by_loss}")
     typer.echo(
         f"\n{phase_map.folder}/: {', '.join((CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE))}, and a folder for each run"
     )

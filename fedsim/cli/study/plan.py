@@ -10,7 +10,7 @@ from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
     from fedsim.scenario import ValueWithSource
-    from fedsim.study.plan import RunEstimate, TrialTimings
+    from fedsim.study.plan import RunEstimate, TrialRunTimings
 
 
 def plan(
@@ -32,9 +32,9 @@ def plan(
 
     loaded = load(scenario, set_ or [])
 
-    from fedsim.study.plan import estimate_run
+    from fedsim.study.plan import estimate_run_resources
 
-    estimate = estimate_run(loaded, probe_rounds=probe_rounds)
+    estimate = estimate_run_resources(loaded, probe_rounds=probe_rounds)
     sections = (
         _format_scenario_settings,
         _describe_cohort_sizes,
@@ -42,7 +42,7 @@ def plan(
         _describe_time_estimate,
     )
     typer.echo("\n\n".join("\n".join(describe(estimate)) for describe in sections))
-    estimate.check_capacity()
+    estimate.check_memory_and_disk_suffice()
 
 
 def _format_scenario_settings(estimate: RunEstimate) -> list[str]:
@@ -105,7 +105,7 @@ def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
     ]
 
 
-def _describe_measured_timings(speed: TrialTimings) -> str:
+def _describe_measured_timings(speed: TrialRunTimings) -> str:
     return (
         f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
         f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} per evaluation"

@@ -57,20 +57,20 @@ def _print_profile(timings: Profile) -> None:
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
-    title = f"{timings.name}: {1e3 * timings.wall_s:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
+    title = f"{timings.name}: {1e3 * timings.median_round_seconds:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
     table = Table(
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
     )
     shown = [
         phase
         for phase in PHASES
-        if any(timings.compute_mean_seconds(process, phase) > 0 for process in timings.process_names)
+        if any(timings.compute_mean_phase_seconds(process, phase) > 0 for process in timings.process_names)
     ]
     table.add_column("", no_wrap=True)
     for phase in (*shown, "sum"):
         table.add_column(phase, justify="right", no_wrap=True)
     for process in timings.process_names:
-        spent = [timings.compute_mean_seconds(process, phase) for phase in shown]
+        spent = [timings.compute_mean_phase_seconds(process, phase) for phase in shown]
         table.add_row(
             process, *(f"{1e3 * seconds:.3f}" if seconds else "-" for seconds in spent), f"{1e3 * sum(spent):.3f}"
         )

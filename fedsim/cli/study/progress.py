@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def exiting_on_signal() -> Iterator[None]:
+def exit_on_interrupt_signal() -> Iterator[None]:
     """Turn Ctrl-C or SIGTERM during a study into a message on how to continue, and exit with the signal's code."""
     from fedsim.system.signals import Stopped
 
@@ -25,7 +25,7 @@ def exiting_on_signal() -> Iterator[None]:
         raise typer.Exit(stop.exit_code) from None
 
 
-def print_outcome(label: str, outcome: RunResult) -> None:
+def print_run_outcome(label: str, outcome: RunResult) -> None:
     """Print a run's label, status and final metrics on one line."""
     from fedsim.metrics.registry import get_display_name
 

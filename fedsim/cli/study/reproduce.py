@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_overrides
-from fedsim.cli.study.progress import exiting_on_signal, print_scenario_warnings
+from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
+from fedsim.cli.study.progress import exit_on_interrupt_signal, print_scenario_warnings
 
 if TYPE_CHECKING:
-    from fedsim.analysis.cards.result import CardResult
+    from fedsim.analysis.cards.result import PaperReproductionResult
 
 
 def reproduce(
@@ -57,17 +57,17 @@ def reproduce(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE
-    from fedsim.cli.study.compare import print_problem_runs, print_run_result
+    from fedsim.cli.study.compare import print_failed_or_empty_runs, print_run_result
     from fedsim.study.reproduce import read_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
-        print_scenario_warnings(read_card(card, collect_overrides(set_, device), quick=quick))
-    with exiting_on_signal():
+        print_scenario_warnings(read_card(card, collect_scenario_overrides(set_, device), quick=quick))
+    with exit_on_interrupt_signal():
         result = run(
             card,
-            collect_overrides(set_, device),
+            collect_scenario_overrides(set_, device),
             quick=quick,
             seeds=None if seeds is None else parse_seeds(seeds),
             out=out,
@@ -82,10 +82,10 @@ def reproduce(
     _print_claim_verdicts(result)
     files = ", ".join((JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE))
     typer.echo(f"\n{result.comparison.folder}/: {files}, and the files of `fedsim compare`")
-    print_problem_runs(result.comparison)
+    print_failed_or_empty_runs(result.comparison)
 
 
-def _print_claim_verdicts(result: CardResult) -> None:
+def _print_claim_verdicts(result: PaperReproductionResult) -> None:
     form = ", quick version" if result.quick else ""
     typer.echo(f"\n{result.name}{form}: {result.card.title}")
     width = max(len(tested.verdict_text) for tested in result.claim_results)

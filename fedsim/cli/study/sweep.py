@@ -15,19 +15,19 @@ from fedsim.cli.options import (
     OverwriteStudyOption,
     ParallelOption,
     SetOption,
-    collect_overrides,
+    collect_scenario_overrides,
 )
 from fedsim.cli.study.progress import (
-    exiting_on_signal,
+    exit_on_interrupt_signal,
     print_failed_runs,
-    print_outcome,
+    print_run_outcome,
     print_runs_without_clients,
     print_scenario_warnings,
 )
 
 if TYPE_CHECKING:
     from fedsim.analysis.tables import TextTable
-    from fedsim.study.sweep import GridPoint, Sweep
+    from fedsim.study.sweep import Sweep, SweepRun
 
 
 def sweep(
@@ -54,13 +54,13 @@ def sweep(
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:
-        loaded = load(scenario, collect_overrides(set_, device))
+        loaded = load(scenario, collect_scenario_overrides(set_, device))
         search = loaded.origin.search if loaded.origin is not None else None
         print_scenario_warnings(loaded, [*(loaded.sweep or ()), *(search.search_space if search is not None else ())])
-    with exiting_on_signal():
+    with exit_on_interrupt_signal():
         result = run_all(
             scenario,
-            collect_overrides(set_, device),
+            collect_scenario_overrides(set_, device),
             out=out,
             parallel=parallel,
             lanes=lanes,
@@ -81,9 +81,9 @@ def sweep(
         raise typer.Exit(result.exit_code)
 
 
-def _print_run_result(point: GridPoint) -> None:
+def _print_run_result(point: SweepRun) -> None:
     assert point.outcome is not None, "only finished runs are reported"
-    print_outcome(point.settings_text, point.outcome)
+    print_run_outcome(point.settings_text, point.outcome)
 
 
 def _describe_best_trial(result: Sweep) -> str:
@@ -101,10 +101,10 @@ def _describe_best_trial(result: Sweep) -> str:
 
 def _build_sweep_results_table(result: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
-    from fedsim.analysis.tables import TextTable, format_axis_value, format_number, format_with_interval
+    from fedsim.analysis.tables import TextTable, format_hyperparameter_value, format_mean_with_interval, format_number
     from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 
-    personal = (point.outcome.personal_metric for point in result.points if point.outcome is not None)
+    personal = (point.outcome.main_personalization_metric for point in result.points if point.outcome is not None)
     main = [*dict.fromkeys(filter(None, personal)), *MAIN_METRICS]
     axes = list(result.points[0].values)
     trial_column = ("ended",) if result.scorer is not None else ()
@@ -115,10 +115,10 @@ def _build_sweep_results_table(result: Sweep) -> TextTable:
         names = [name for name in main if any(name in means for _, _, means in groups)]
         rows = [
             (
-                *(format_axis_value(values[axis]) for axis in others),
+                *(format_hyperparameter_value(values[axis]) for axis in others),
                 *(result.get_trial_status(values["trial"]) for _ in trial_column),
                 f"{succeeded}/{seeds}",
-                *(format_with_interval(means[n]) if n in means else "–" for n in names),
+                *(format_mean_with_interval(means[n]) if n in means else "–" for n in names),
             )
             for values, succeeded, means in groups
         ]
@@ -131,7 +131,7 @@ def _build_sweep_results_table(result: Sweep) -> TextTable:
     names = [name for name in main if any(name in final for final in finals)]
     rows = [
         (
-            *(format_axis_value(point.values[axis]) for axis in axes),
+            *(format_hyperparameter_value(point.values[axis]) for axis in axes),
             *(result.get_trial_status(point.values["trial"]) for _ in trial_column),
             point.outcome.status if point.outcome is not None else "not run",
             *(format_number(final.get(name, nan), ".4g") for name in names),

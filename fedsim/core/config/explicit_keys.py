@@ -12,7 +12,7 @@ class TracksExplicitKeys:
     >>> @dataclass(frozen=True, kw_only=True)
     ... class Optimizer(TracksExplicitKeys):
     ...     momentum: float = 0.0
-    >>> Optimizer().was_set("momentum"), Optimizer(momentum=0.0).was_set("momentum")
+    >>> Optimizer().was_key_set_by_user("momentum"), Optimizer(momentum=0.0).was_key_set_by_user("momentum")
     (False, True)
     """
 
@@ -24,6 +24,6 @@ class TracksExplicitKeys:
         object.__setattr__(config, "_explicit_keys", frozenset(options))
         return config
 
-    def was_set(self, key: str) -> bool:
+    def was_key_set_by_user(self, key: str) -> bool:
         """Return whether the user set a config key explicitly, even to its default value."""
         return key in self._explicit_keys

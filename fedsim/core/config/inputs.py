@@ -67,7 +67,7 @@ class InputFile:
 
 
 @dataclass(frozen=True)
-class HashedInput:
+class HashedInputFile:
     """An input file of a run, with the SHA-256 hash of its content.
 
     `signature` holds the file's size and timestamps, which show whether it must be hashed again. It is None if the file
@@ -89,7 +89,7 @@ class HashedInput:
         return self.role.endswith(FOLDER_SUFFIX)
 
     @property
-    def is_copied(self) -> bool:
+    def is_copied_to_other_machines(self) -> bool:
         """Whether this input file of a run is copied to cluster machines and to cloud storage.
 
         Folders and downloaded files are not copied.
@@ -137,20 +137,20 @@ def resolve_path(path: str | os.PathLike[str], folder: str | os.PathLike[str] = 
     return Path(resolve_local_path(Path(folder, os.path.expanduser(text))))
 
 
-def get_input_marker(annotation: Any) -> InputPathMarker | None:
+def get_input_path_marker(annotation: Any) -> InputPathMarker | None:
     """Return the `InputPathMarker` of a config field's type if the field holds an input file's path, else None.
 
     A field of type `Path` always counts as an input path.
 
-    >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
+    >>> get_input_path_marker(InputPath | None), get_input_path_marker(str), get_input_path_marker(list[InputPath])
     (InputPathMarker(or_name=False), None, None)
     """
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
-        return next((mark for mark in marks if isinstance(mark, InputPathMarker)), None) or get_input_marker(inner)
+        return next((mark for mark in marks if isinstance(mark, InputPathMarker)), None) or get_input_path_marker(inner)
     if origin in (Union, UnionType):
-        return next((mark for mark in map(get_input_marker, get_args(annotation)) if mark is not None), None)
+        return next((mark for mark in map(get_input_path_marker, get_args(annotation)) if mark is not None), None)
     return InputPathMarker() if annotation is Path else None
 
 
@@ -199,7 +199,7 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
     if not _type_may_hold_input_paths(annotation):
         return value
     if isinstance(value, str | Path):
-        mark, path = get_input_marker(annotation), resolve_path(value, folder)
+        mark, path = get_input_path_marker(annotation), resolve_path(value, folder)
         return value if mark is None or (mark.or_name and not path.is_file()) else path
     if isinstance(value, Mapping):
         return {
@@ -223,11 +223,13 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
 def _type_may_hold_input_paths(annotation: Any) -> bool:
     config = isinstance(annotation, type) and is_dataclass(annotation)
     return (
-        config or get_input_marker(annotation) is not None or any(map(_type_may_hold_input_paths, get_args(annotation)))
+        config
+        or get_input_path_marker(annotation) is not None
+        or any(map(_type_may_hold_input_paths, get_args(annotation)))
     )
 
 
-def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInput:
+def hash_input_file(file: InputFile, known: Sequence[HashedInputFile] = ()) -> HashedInputFile:
     """Hash the content of an input file or folder.
 
     The content is not read again if its size and timestamps match an entry of `known` or an earlier call.
@@ -241,7 +243,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
         path = path.removeprefix(transfer[0])
     local_path, read = (
         resolve_local_path(path),
-        _read_folder_metadata if file.role.endswith(FOLDER_SUFFIX) else read_signature,
+        _read_folder_metadata if file.role.endswith(FOLDER_SUFFIX) else read_file_size_and_timestamps,
     )
     try:
         for _ in range(ATTEMPTS):
@@ -251,7 +253,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
                 _hash_path_cached if _has_reliable_timestamps(signature) else _hash_path
             )(local_path, signature)
             if read(local_path) == signature:  # otherwise it changed while it was being read
-                return HashedInput(
+                return HashedInputFile(
                     file.key, file.role, path, digest, signature if _has_reliable_timestamps(signature) else None
                 )
     except (OSError, ValueError) as error:
@@ -260,7 +262,7 @@ def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInpu
     raise ScenarioError(f"{'.'.join(file.key)}: {path} is being written; try again when it is complete")
 
 
-def read_signature(path: str) -> FileSignature:
+def read_file_size_and_timestamps(path: str) -> FileSignature:
     """Return the metadata that shows whether a file has changed: its size, mtime, ctime and inode.
 
     Raise OSError if the path is not a regular file.
@@ -293,7 +295,7 @@ def _read_folder_metadata(folder: str) -> FileSignature:
     hasher = sha256()
     for name in iterate_files(folder):
         try:
-            signature = read_signature(os.path.join(folder, name))
+            signature = read_file_size_and_timestamps(os.path.join(folder, name))
         except OSError as error:
             raise OSError(f"{name}: {error.strerror or error}") from error
         size, changed, touched = size + signature[0], max(changed, signature[1]), max(touched, signature[2])
@@ -318,29 +320,29 @@ def _hash_path(path: str, signature: FileSignature) -> str:
 _hash_path_cached = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and signature, so a changed file is read again
 
 
-def require_unchanged(
-    before: Sequence[HashedInput], now: Sequence[HashedInput] | None = None, since: str = "while it was read"
+def require_unchanged_input_files(
+    before: Sequence[HashedInputFile], now: Sequence[HashedInputFile] | None = None, since: str = "while it was read"
 ) -> None:
     """Raise InputsChangedError if any input file has changed since it was hashed.
 
     `before` holds the earlier hashes and `now` the current ones. If `now` is None, the files are hashed again.
     """
-    lines = describe_input_changes(before, rehash_inputs(before) if now is None else now)
+    lines = describe_input_changes(before, rehash_input_files(before) if now is None else now)
     if lines:
         raise InputsChangedError("\n".join(f"{line}; it changed {since}" for line in lines))
 
 
-def rehash_inputs(inputs: Sequence[HashedInput]) -> tuple[HashedInput, ...]:
+def rehash_input_files(inputs: Sequence[HashedInputFile]) -> tuple[HashedInputFile, ...]:
     """Hash a run's input files again. Raise ScenarioError if a file is no longer readable."""
-    return tuple(hash_input(InputFile(entry.key, entry.role, Path(entry.path)), (entry,)) for entry in inputs)
+    return tuple(hash_input_file(InputFile(entry.key, entry.role, Path(entry.path)), (entry,)) for entry in inputs)
 
 
-def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedInput]) -> list[str]:
+def describe_input_changes(before: Sequence[HashedInputFile], now: Sequence[HashedInputFile]) -> list[str]:
     """Return a message for each input file of a run that was changed, added or removed. Renames do not count.
 
     >>> describe_input_changes(
-    ...     [HashedInput(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")],
-    ...     [HashedInput(("data", "path"), "", "/d.npz", "bb")],
+    ...     [HashedInputFile(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")],
+    ...     [HashedInputFile(("data", "path"), "", "/d.npz", "bb")],
     ... )
     ['data.path: /d.npz: sha256 was aaaaaaaa, is bb']
     """

@@ -36,7 +36,7 @@ def replace_key_aliases(text: str) -> str:
     return re.sub(r"(?<=[.:])\w+", lambda match: ALIASES.get(match[0], match[0]), text)
 
 
-def accept_aliases(cls: T) -> T:
+def accept_keyword_aliases(cls: T) -> T:
     """Let the constructor of a dataclass accept alternative spellings, such as `normalize` for `normalise`."""
     original, fields = vars(cls)["__init__"], vars(cls)["__dataclass_fields__"]
 

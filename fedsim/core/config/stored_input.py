@@ -11,7 +11,7 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 
 @contextmanager
-def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
+def loading_saved_scenario(*, old_release: bool = False) -> Iterator[None]:
     """Enter a context for loading an existing run's saved scenario, without validation rules added since then.
 
     This keeps old runs readable after an upgrade of fedsim. Set `old_release` if the run started in release 0.1 or 0.2;
@@ -25,7 +25,7 @@ def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
         _accepted.reset(token)
 
 
-def is_stored_input() -> bool:
+def is_loading_saved_scenario() -> bool:
     """Return whether the scenario being read was saved by an existing run, rather than written for a new one.
 
     Validation rules that newer releases added are then skipped, so that old runs can still be opened and resumed.
@@ -33,7 +33,7 @@ def is_stored_input() -> bool:
     return _accepted.get()
 
 
-def began_in_old_release() -> bool:
+def is_loading_run_from_old_release() -> bool:
     """Return whether the run being loaded was started by fedsim 0.1 or 0.2.
 
     Its scenario and input files must then be parsed as that release parsed them.

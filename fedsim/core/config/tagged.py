@@ -12,7 +12,7 @@ from typing import Any, get_args
 
 
 @dataclass(frozen=True)
-class Tagged:
+class TaggedConfigUnion:
     """Marks a union of config classes, of which a scenario selects one by the value of `key`, such as `kind`."""
 
     key: str
@@ -26,18 +26,18 @@ class Tagged:
         assert isinstance(tag, str), f"{cls.__name__}.{self.key} needs a default"
         return tag
 
-    def get_members(self, union: Any) -> dict[str, type]:
+    def get_config_classes(self, union: Any) -> dict[str, type]:
         """Return the config classes of a union, by the names that select them in a scenario."""
         return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
         """Return a tagged-union core schema, so that validation errors refer only to the selected member."""
-        choices = {tag: handler.generate_schema(cls) for tag, cls in self.get_members(source).items()}
+        choices = {tag: handler.generate_schema(cls) for tag, cls in self.get_config_classes(source).items()}
         return {"type": "tagged-union", "discriminator": self.key, "choices": choices}
 
 
 @dataclass(frozen=True)
-class OneOf(Tagged):
+class OneOf(TaggedConfigUnion):
     """A type annotation for a config field whose value is chosen by name from a catalog, such as a strategy.
 
     `key` is the scenario key that holds the name.
@@ -53,6 +53,6 @@ class OneOf(Tagged):
     expand_shorthand: Callable[[str], Mapping[str, Any]] | None = None
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
-    def get_members(self, union: Any) -> dict[str, type]:
+    def get_config_classes(self, union: Any) -> dict[str, type]:
         """Return the built-in config classes that the field accepts, by name."""
         return dict(self.get_catalog())

@@ -44,7 +44,7 @@ class ImageReader:
     flip: bool
     uses_global_generators: ClassVar[bool] = False
 
-    def batch_context(self) -> AbstractContextManager[None]:
+    def batch_reading_context(self) -> AbstractContextManager[None]:
         """Return a context manager for reading one batch of images, which does nothing.
 
         The global random generators need not be saved, because each image is augmented with its own generator.
@@ -63,7 +63,7 @@ class ImageReader:
             pixels = pixels[:, ::-1]
         return pixels.transpose(2, 0, 1)
 
-    def describe_row(self, row: int) -> str:
+    def describe_example_location(self, row: int) -> str:
         """Return the scenario key and the path of an image file, as a prefix for error messages."""
         return f"data.path: {self._get_path(row)}"
 
@@ -72,7 +72,9 @@ class ImageReader:
 
     def _decode(self, row: int) -> Image.Image:
         """Open an image file, rotate it as its EXIF orientation says, and convert it to RGB."""
-        too_large = f"{self.describe_row(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
+        too_large = (
+            f"{self.describe_example_location(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
+        )
         try:
             with open(self._get_path(row), "rb") as file:
                 image: Image.Image = Image.open(file)
@@ -87,7 +89,7 @@ class ImageReader:
             unknown = isinstance(error, UnidentifiedImageError)
             reason = "its format is unknown" if unknown else getattr(error, "strerror", None) or error
             text = f"cannot be read as an image: {reason}; replace or remove it"
-            raise ExampleError(f"{self.describe_row(row)} {text}") from error
+            raise ExampleError(f"{self.describe_example_location(row)} {text}") from error
 
 
 def _convert_to_rgb(image: Image.Image) -> Image.Image:

@@ -12,9 +12,14 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
 from fedsim.data.config import DatasetConfig
-from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within_clients
+from fedsim.data.partitioned import (
+    Partitioned,
+    build_partitioned_dataset,
+    hold_out_per_client,
+    select_train_indices_per_client,
+)
 from fedsim.data.reading.files import check_file_integrity
-from fedsim.data.reading.leaf import LeafUsers, list_json_files, read_users
+from fedsim.data.reading.leaf import LeafUsers, list_json_files, read_leaf_users
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
 _SIDE, _CLASSES = 28, 62
@@ -69,8 +74,8 @@ class Femnist(DatasetConfig):
     def read_arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
         """Read the selected writers' training examples, and the test examples if the subfolder `test` exists."""
         files = list_json_files(resolve_path(self.path, folder) / "test")
-        users = read_users(list_json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
-        return users, read_users(files, _SIDE * _SIDE, _CLASSES) if files else None
+        users = read_leaf_users(list_json_files(self._find_train_folder(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
+        return users, read_leaf_users(files, _SIDE * _SIDE, _CLASSES) if files else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the JSON files and make each writer a client. The subfolder `test` becomes the global test set."""
@@ -86,9 +91,9 @@ class Femnist(DatasetConfig):
         if test_users is not None:
             test = test_users.x.reshape(-1, 1, _SIDE, _SIDE), test_users.y
         else:
-            train = hold_out_within_clients(owners, self.test_fraction, seed)
+            train = select_train_indices_per_client(owners, self.test_fraction, seed)
             owners = owners[train]
-        pooled = build_partitioned(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
+        pooled = build_partitioned_dataset(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
         return normalize_data(hold_out_per_client(pooled, self.test_per_client, seed), self.normalise)
 
     def _find_train_folder(self, folder: str) -> Path:

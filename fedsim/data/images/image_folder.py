@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import FOLDER_SUFFIX, InputPath, iterate_files, resolve_path
 from fedsim.data.config import DatasetConfig
-from fedsim.data.lazy import Array, LazyData, attach_reader, create_row_numbers
+from fedsim.data.lazy import Array, LazyData, attach_lazy_example_reader, create_row_number_placeholders
 from fedsim.data.partitioned import hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
@@ -96,7 +96,7 @@ class ImageFolder(DatasetConfig):
         classes, y = np.unique(labels, return_inverse=True)
         if len(classes) < 2:
             raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; add a second class")
-        arrays = {"x": create_row_numbers(0, len(y)), "y": y}
+        arrays = {"x": create_row_number_placeholders(0, len(y)), "y": y}
         partition = self.partition
         if owners is not None:
             arrays["client"], partition = owners, Natural()
@@ -106,7 +106,7 @@ class ImageFolder(DatasetConfig):
                 raise ScenarioError(f"data.test_path: the class {unknown[0]} has no training images in {self.path}")
             names = np.concatenate([names, test_names])
             arrays |= {
-                "x_test": create_row_numbers(len(y), len(names)),
+                "x_test": create_row_number_placeholders(len(y), len(names)),
                 "y_test": np.searchsorted(classes, test_labels),
             }
         numbered = partition_arrays(
@@ -121,7 +121,7 @@ class ImageFolder(DatasetConfig):
         )
         reader = ImageReader(root, names, self.size, self.crop, self.flip)
         held_out = hold_out_per_client(numbered, self.test_per_client, seed)
-        return attach_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
+        return attach_lazy_example_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
 
     def _resolve_folders(self, folder: str) -> dict[str, Path]:
         paths = {"path": self.path, "test_path": self.test_path}

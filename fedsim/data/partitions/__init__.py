@@ -26,12 +26,12 @@ def get_catalog() -> dict[str, type[Partition]]:
     return discover_config_classes(__name__, __path__, "kind")
 
 
-def list_partitions_without_ids() -> Mapping[str, type[PoolPartition]]:
+def list_partitions_without_client_ids() -> Mapping[str, type[PoolPartition]]:
     """Return the config classes of the partitions that need no client ids (all but `natural`), by name."""
     return {kind: cls for kind, cls in get_catalog().items() if issubclass(cls, PoolPartition)}
 
 
-AnyPoolPartition = Annotated[PoolPartition, OneOf("kind", list_partitions_without_ids, EXTENSION_POINT)]
+AnyPoolPartition = Annotated[PoolPartition, OneOf("kind", list_partitions_without_client_ids, EXTENSION_POINT)]
 """The type of `data.partition` for datasets without client ids: any partition except `natural`."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", get_catalog, EXTENSION_POINT)]

@@ -50,7 +50,9 @@ def shuffle_within_groups(groups: Ints, seed: int, purpose: str) -> Ints:
     return shuffled[np.argsort(groups[shuffled], kind="stable")]
 
 
-def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.NDArray[np.float64]]) -> Ints:
+def assign_examples_label_by_label(
+    labels: Ints, seed: int, draw_shares: Callable[[int], npt.NDArray[np.float64]]
+) -> Ints:
     """Divide the examples of each label among the clients, and return the client index of each example.
 
     `draw_shares(label)` gives the proportions in which the clients receive the examples of that label.
@@ -60,12 +62,12 @@ def assign_each_label(labels: Ints, seed: int, draw_shares: Callable[[int], npt.
     start = 0
     for label, count in enumerate(np.bincount(labels).tolist()):
         if count:
-            owners[order[start : start + count]] = assign_by_shares(count, draw_shares(label))
+            owners[order[start : start + count]] = assign_examples_by_shares(count, draw_shares(label))
             start += count
     return owners
 
 
-def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
+def assign_examples_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
     """Divide `count` examples among the clients in consecutive blocks, with sizes proportional to `shares`.
 
     Return the client index of each example.

@@ -9,7 +9,12 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.assignment import (
+    Ints,
+    assign_examples_label_by_label,
+    check_enough_examples,
+    top_up_small_clients,
+)
 from fedsim.data.partitions.config import PoolPartition
 
 
@@ -33,7 +38,7 @@ class Dirichlet(PoolPartition):
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         alphas = np.full(clients, self.alpha)
-        owners = assign_each_label(
+        owners = assign_examples_label_by_label(
             labels, seed, lambda label: create_generator(seed, "partition.dirichlet", label).dirichlet(alphas)
         )
         return top_up_small_clients(owners, clients, self.min_examples, seed)

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
 from fedsim.data.partitions.config import PoolPartition
 from fedsim.plugins.errors import PluginError, running_user_code
@@ -39,7 +39,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def assign_clients(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         arguments = self.options()
         if "seed" in arguments and arguments["seed"] is None:
-            arguments["seed"] = derive_key(seed, "partition.flwr_datasets") % 2**31
+            arguments["seed"] = derive_rng_key(seed, "partition.flwr_datasets") % 2**31
         with running_user_code(str(plugin_ref.text), seed):
             partitioner = plugin_ref.target(**arguments, **dict.fromkeys(count_parameters, clients))
             columns = {arguments.get("partition_by", "label"): labels, ROW_NUMBER_COLUMN: np.arange(len(labels))}

@@ -27,7 +27,7 @@ class LabelShares(PoolPartition):
     about 150 to 280, whereas `dirichlet` gives 1 to about 1,500.
 
     >>> shares = np.array([[1.0, 0.0], [0.5, 0.5], [0.5, 0.5]])
-    >>> divide_by_shares(np.array([0, 1, 0, 1, 0, 0]), shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
+    >>> assign_examples_by_label_shares(np.array([0, 1, 0, 1, 0, 0]), shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
     [0, 1, 0, 2, 1, 2]
     """
 
@@ -45,7 +45,10 @@ class LabelShares(PoolPartition):
         classes = int(labels.max()) + 1
         shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
         return top_up_small_clients(
-            divide_by_shares(labels, shares, sort_by_label(labels, seed)), clients, self.min_examples, seed
+            assign_examples_by_label_shares(labels, shares, sort_by_label(labels, seed)),
+            clients,
+            self.min_examples,
+            seed,
         )
 
     @property
@@ -54,7 +57,7 @@ class LabelShares(PoolPartition):
         return self.min_examples
 
 
-def divide_by_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
+def assign_examples_by_label_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
     """Divide each label's examples among the clients in given proportions, and return each example's client.
 
     `shares` has the shape (clients, classes), and its column c holds the proportions for label c.

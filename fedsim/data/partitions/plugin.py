@@ -16,7 +16,7 @@ from fedsim.data.partitions.config import PoolPartition
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
-    build_mismatch_error,
+    build_invalid_plugin_error,
     build_plugin_config,
     read_plugin_options,
 )
@@ -35,7 +35,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     method = "owners" if hasattr(target, "owners") else "assign_clients"
     function = getattr(target, method, None) if is_class or not inspect.isroutine(target) else target
     if not callable(function):
-        raise build_mismatch_error(extension_point, plugin_ref)
+        raise build_invalid_plugin_error(extension_point, plugin_ref)
     is_instance = not is_class and function is not target
     options, argument_names = (
         ((), frozenset[str]())
@@ -49,7 +49,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             raise TypeError
     except TypeError:
         signature = f"{getattr(function, '__name__', method)}{inspect.signature(function)}"
-        raise build_mismatch_error(
+        raise build_invalid_plugin_error(
             extension_point,
             plugin_ref,
             f"has the signature {signature}, but fedsim calls it with ({', '.join(PARTITION_ARGUMENTS)})",
@@ -61,7 +61,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             if function is target:
                 assignment = target(**{name: values[name] for name in argument_names}, **self.options())
             else:
-                partitioner = target(**self.options()) if is_class else plugin_ref.copy_target()
+                partitioner = target(**self.options()) if is_class else plugin_ref.copy_plugin_object()
                 assignment = getattr(partitioner, method)(labels, clients, seed)
         return _check_assignment(assignment, len(labels), clients, plugin_ref)
 

@@ -9,7 +9,12 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.assignment import (
+    Ints,
+    assign_examples_by_shares,
+    check_enough_examples,
+    top_up_small_clients,
+)
 from fedsim.data.partitions.config import PoolPartition
 
 
@@ -29,7 +34,7 @@ class Quantity(PoolPartition):
         logs = self.sigma * create_generator(seed, "partition.quantity").standard_normal(clients)
         sizes = np.exp(logs - logs.max())  # Only ratios matter, and a large sigma would overflow.
         owners = np.empty(len(labels), np.int64)
-        owners[create_generator(seed, "partition.shuffle").permutation(len(labels))] = assign_by_shares(
+        owners[create_generator(seed, "partition.shuffle").permutation(len(labels))] = assign_examples_by_shares(
             len(labels), sizes / sizes.sum()
         )
         return top_up_small_clients(owners, clients, self.min_examples, seed)

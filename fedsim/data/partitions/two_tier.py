@@ -11,7 +11,12 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
-from fedsim.data.partitions.assignment import Ints, assign_each_label, check_enough_examples, top_up_small_clients
+from fedsim.data.partitions.assignment import (
+    Ints,
+    assign_examples_label_by_label,
+    check_enough_examples,
+    top_up_small_clients,
+)
 from fedsim.data.partitions.config import PoolPartition
 
 
@@ -59,7 +64,9 @@ class TwoTier(PoolPartition):
             within = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
             return np.concatenate([part * draw for part, draw in zip(between, within, strict=True)])
 
-        return top_up_small_clients(assign_each_label(labels, seed, draw_shares), clients, self.min_examples, seed)
+        return top_up_small_clients(
+            assign_examples_label_by_label(labels, seed, draw_shares), clients, self.min_examples, seed
+        )
 
     @property
     def required_examples_per_client(self) -> int:

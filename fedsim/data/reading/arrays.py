@@ -10,19 +10,19 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_stored_input
+from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.partitioned import (
     Features,
     Partitioned,
-    build_partitioned,
+    build_partitioned_dataset,
     hold_out_stratified,
-    hold_out_within_clients,
     partition_examples,
+    select_train_indices_per_client,
 )
 from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.npz_headers import ArrayHeader
-from fedsim.data.reading.targets import interpret_targets
+from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
 
 Array = npt.NDArray[Any]
 
@@ -60,13 +60,13 @@ def partition_arrays(
     column = partition.column if isinstance(partition, Natural) else None
     for key, message in check_arrays(arrays, source, column, arrays if names is None else names):
         raise ScenarioError(f"data.{key}: {message}")
-    for key, message in find_scale_problems(arrays, source) if divisor is None else ():
+    for key, message in find_unscaled_pixel_problems(arrays, source) if divisor is None else ():
         raise ScenarioError(f"data.{key}: {message}")
     divisor = divisor or 1.0
     allow_token_ids = allow_token_ids and divisor == 1.0
     x, targets = (
         convert_features(source, arrays, "x", tokens=allow_token_ids),
-        interpret_targets(source, arrays["y"], arrays.get("y_test"), is_regression=is_regression),
+        convert_targets_to_classes_or_floats(source, arrays["y"], arrays.get("y_test"), is_regression=is_regression),
     )
     y: Any = targets.y
     test = (
@@ -90,9 +90,9 @@ def partition_arrays(
             )
         clients = count
         if test is None:
-            train = hold_out_within_clients(owners, test_fraction, seed)
+            train = select_train_indices_per_client(owners, test_fraction, seed)
             owners = owners[train]
-        partitioned = build_partitioned(
+        partitioned = build_partitioned_dataset(
             x, y, owners, clients, targets.num_classes, train=train, test=test, divisor=divisor
         )
     else:
@@ -141,15 +141,15 @@ def check_arrays(
                 "path",
                 f"{source}: examples in x have shape {x.shape[1:]}, but those in x_test have {x_test.shape[1:]}",
             )
-        if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_stored_input():
+        if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_loading_saved_scenario():
             text = "`divide_by` applies to both arrays, so give them the same type"
             yield "path", f"{source}: x has type {x.dtype}, but x_test has {x_test.dtype}: {text}"
 
 
-def find_scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
+def find_unscaled_pixel_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
     """Yield a (scenario key, error message) pair if the features are uint8, which requires `data.divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
-    if stored and not is_stored_input():
+    if stored and not is_loading_saved_scenario():
         text = f"{source}: found uint8 values in {' and '.join(stored)}; write `divide_by: 255` to train on numbers in"
         yield "divide_by", f"{text} [0, 1], or `divide_by: 1` to train on 0 to 255 as they are"
 
@@ -239,8 +239,8 @@ def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tok
     """
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
-        if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_stored_input():
-            for column in np.flatnonzero(find_imprecise_columns(x)):
+        if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_loading_saved_scenario():
+            for column in np.flatnonzero(find_columns_imprecise_in_float32(x)):
                 raise ScenarioError(f"data.path: {source}: column {column} of x holds {PRECISION_LOSS_MESSAGE}")
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
@@ -253,14 +253,14 @@ PRECISION_LOSS_MESSAGE = "numbers that differ only beyond the 7 digits that floa
 """The error message for a column whose values float32 cannot tell apart."""
 
 
-def find_imprecise_columns(x: Array) -> Any:
+def find_columns_imprecise_in_float32(x: Array) -> Any:
     """Return a mask of the feature columns that float32 cannot represent precisely enough, such as timestamps.
 
     In such a column, nearly all values would round to the same number.
 
     Values that differ only by float64 rounding error count as equal.
 
-    >>> find_imprecise_columns(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
+    >>> find_columns_imprecise_in_float32(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
     array([ True, False, False])
     """
     low, high = x.min(axis=0), x.max(axis=0)

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.stored_input import is_stored_input
+from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe
-from fedsim.data.reading.table_columns import format_names
+from fedsim.data.reading.table_columns import join_names_for_message
 from fedsim.plugins.content_hash import (
     as_array,
     is_array,
@@ -21,11 +21,11 @@ from fedsim.plugins.content_hash import (
     is_map_style_dataset,
 )
 from fedsim.plugins.dataset_cache import (
-    CachedItems,
-    drop_cached_items,
-    get_cached_items,
+    CachedExamples,
+    drop_cached_examples,
+    get_cached_examples,
     tracking_total_loaded_size,
-    warn_if_large,
+    warn_if_loaded_data_is_large,
 )
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.suggestions import did_you_mean
@@ -176,7 +176,7 @@ def _reject_unknown_array_names(names: Iterable[str], *more: str) -> None:
     Such an array would otherwise be ignored silently.
     """
     for name in names:
-        if name not in (*ARRAY_NAMES, *more) and not is_stored_input():
+        if name not in (*ARRAY_NAMES, *more) and not is_loading_saved_scenario():
             hint = did_you_mean(name, ARRAY_NAMES) or f"; arrays are called {', '.join(ARRAY_NAMES)}"
             raise InvalidPluginError(f"the dataset's entry {name} is not a known array{hint}")
 
@@ -318,12 +318,12 @@ def _add_target_column(x: Any, y: Any) -> Any:
 
 def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
-    columns = resolve_columns(columns, list(data.columns), "a frame")
+    columns = resolve_column_names(columns, list(data.columns), "a frame")
     arrays, numbers, names = convert_dataframe(data, columns, "the frame", lambda row: f"row {row}", "dataset")
     return DatasetArrays(arrays, numbers, has_client_ids=columns.client is not None, feature_names=names)
 
 
-def resolve_columns(columns: ColumnNames, available: Sequence[Any], what: str) -> ColumnNames:
+def resolve_column_names(columns: ColumnNames, available: Sequence[Any], what: str) -> ColumnNames:
     """Check the user's column names against a table's columns, and fill in the default label column.
 
     `available` holds the table's columns, and `what` names the table in error messages.
@@ -335,7 +335,7 @@ def resolve_columns(columns: ColumnNames, available: Sequence[Any], what: str) -
     label = columns.label or next((name for name in DEFAULT_LABEL_COLUMNS if name in available), None)
     if label is None:
         raise InvalidPluginError(
-            f"{what} needs `label`, the column to predict; its columns are {format_names(available)}"
+            f"{what} needs `label`, the column to predict; its columns are {join_names_for_message(available)}"
         )
     _require_columns(available, replace(columns, label=label))
     return replace(columns, label=label)
@@ -348,7 +348,7 @@ def _require_columns(available: Sequence[Any], columns: ColumnNames) -> None:
         *(("features", n) for n in columns.features or ()),
     ):
         if name is not None and name not in available:
-            hint = did_you_mean(name, map(str, available)) or f"; it has {format_names(available)}"
+            hint = did_you_mean(name, map(str, available)) or f"; it has {join_names_for_message(available)}"
             raise InvalidPluginError(f"{key}: there is no column {name!r}{hint}")
 
 
@@ -365,7 +365,7 @@ def select_feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> l
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
         raise InvalidPluginError(
-            f"the dataset has no numeric column besides {columns.label}; its columns are {format_names(read)}"
+            f"the dataset has no numeric column besides {columns.label}; its columns are {join_names_for_message(read)}"
         )
     for name in names:
         if read[name].dtype.kind not in "fiub":
@@ -379,22 +379,22 @@ def select_feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> l
     return names
 
 
-def warn_if_rows_are_large(table: Any) -> None:
+def warn_if_decoded_dataset_is_large(table: Any) -> None:
     """Warn if decoding all rows of a Hugging Face dataset would take much memory."""
     if len(table) > 1:
-        warn_if_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
+        warn_if_loaded_data_is_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
 
 
 def _convert_hub_dataset(data: Any, columns: ColumnNames) -> DatasetArrays:
     available = list(data.column_names)
-    columns = resolve_columns(columns, available, "a dataset")
+    columns = resolve_column_names(columns, available, "a dataset")
     label = columns.label
     assert label is not None
     wanted = list(
         dict.fromkeys([*(columns.features or available), label, *([columns.client] if columns.client else [])])
     )
     table = data.select_columns(wanted).with_format("numpy")
-    warn_if_rows_are_large(table)
+    warn_if_decoded_dataset_is_large(table)
     rows = table[:]
     read = {name: np.asarray(rows[name]) for name in wanted}
     names = select_feature_columns(read, columns)
@@ -428,13 +428,13 @@ def _convert_map_style_dataset(data: Any) -> DatasetArrays:
         return DatasetArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(data):
         raise InvalidPluginError(f"the Dataset {type(data).__name__} is empty")
-    pairs = get_cached_items(data) or _read_dataset_examples(data)
-    drop_cached_items(data)
+    pairs = get_cached_examples(data) or _read_dataset_examples(data)
+    drop_cached_examples(data)
     return DatasetArrays({"x": pairs.x, "y": np.stack(pairs.y)})
 
 
-def _read_dataset_examples(dataset: Any) -> CachedItems:
-    pairs = CachedItems(len(dataset))
+def _read_dataset_examples(dataset: Any) -> CachedExamples:
+    pairs = CachedExamples(len(dataset))
     for index in range(len(dataset)):
         x, y = split_features_and_target(dataset[index], index)
         for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if index else ():

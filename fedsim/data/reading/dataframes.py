@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_stored_input
-from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_imprecise_columns
+from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -77,7 +77,7 @@ def _find_duplicate_columns(names: Sequence[Any], columns: ColumnNames) -> list[
     """Return the names of used columns that occur more than once."""
     used = {columns.label, columns.client, *(columns.features or names)}
     duplicates = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
-    return [] if is_stored_input() else [*duplicates]
+    return [] if is_loading_saved_scenario() else [*duplicates]
 
 
 def _select_features(
@@ -87,7 +87,7 @@ def _select_features(
 
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
     others = [name for name in others if not name.startswith(UNNAMED_COLUMN_PREFIX)]
-    names = list(columns.features or (name for name in others if is_numeric(frame[name])))
+    names = list(columns.features or (name for name in others if is_numeric_column(frame[name])))
     text_columns = (
         () if columns.features else [n for n in others if is_string_dtype(frame[n]) or frame[n].dtype == object]
     )
@@ -104,12 +104,12 @@ def _select_features(
         raise ScenarioError(f"data.features: {source} has no column of numbers besides {columns.label}")
     for index, name in enumerate(names):
         key = default_key if columns.features is None else f"features.{index}"
-        if not is_numeric(frame[name]):
+        if not is_numeric_column(frame[name]):
             row, value, _ = _find_first_text_cell(frame[name])
             text = f"the column {name!r} of {source} holds text, first {value!r} in {describe_row(row)}"
             raise ScenarioError(f"data.{key}: {text}")
         _reject_missing_values(frame[name], source, describe_row, key)
-        if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_stored_input():
+        if find_columns_imprecise_in_float32(frame[name].to_numpy(np.float64)) and not is_loading_saved_scenario():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
         _warn_about_dropped_columns(source, dropped)
@@ -127,7 +127,7 @@ def _warn_about_dropped_columns(source: str, names: tuple[str, ...]) -> None:
 def _read_targets(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> tuple[Any, bool]:
     """Return a DataFrame's label column as an array, and whether it holds regression targets."""
     _reject_missing_values(column, source, describe_row, "label")
-    if is_numeric(column):
+    if is_numeric_column(column):
         return column.to_numpy(), column.dtype.kind == "f"
     _reject_numbers_written_as_text(
         column, source, describe_row, "label"
@@ -137,13 +137,13 @@ def _read_targets(column: pd.Series[Any], source: str, describe_row: Callable[[i
 
 def _read_client_ids(column: pd.Series[Any], source: str, describe_row: Callable[[int], str]) -> Any:
     _reject_missing_values(column, source, describe_row, "client")
-    if not is_numeric(column):
+    if not is_numeric_column(column):
         return column.astype(str).to_numpy(str)
     values = column.to_numpy()
     return values if np.array_equal(values, np.floor(values)) else np.unique(values, return_inverse=True)[1]
 
 
-def is_numeric(column: pd.Series[Any]) -> bool:
+def is_numeric_column(column: pd.Series[Any]) -> bool:
     """Return whether a column holds real numbers or booleans."""
     from pandas.api.types import is_numeric_dtype
 
@@ -166,7 +166,7 @@ def _reject_numbers_written_as_text(
     """
     texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
     rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
-    if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_stored_input():
+    if len(rows) > min(len(column), _SAMPLE_ROWS) / 2 and not is_loading_saved_scenario():
         text = f"holds numbers that are written as text, first {column.iloc[rows[0]]!r} in {describe_row(rows[0])}"
         advice = "write them as plain numbers, such as 1501.5" + (
             "" if key == "label" else ", or list `features` without it"

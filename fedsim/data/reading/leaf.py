@@ -31,7 +31,7 @@ def list_json_files(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("*.json") if path.is_file()) if folder.is_dir() else []
 
 
-def read_users(files: Sequence[Path], size: int, classes: int, max_users: int | None = None) -> LeafUsers:
+def read_leaf_users(files: Sequence[Path], size: int, classes: int, max_users: int | None = None) -> LeafUsers:
     """Read the examples of the first `max_users` users (default: all) from LEAF files, in file order.
 
     Each example has `size` features. Files after the last such user are not read.

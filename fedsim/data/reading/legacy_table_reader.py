@@ -13,7 +13,7 @@ from fedsim.data.reading.dataframes import ColumnNames, convert_dataframe
 from fedsim.data.reading.table_file import is_parquet
 
 
-def read_as_release_0_2(path: Path, columns: ColumnNames) -> tuple[dict[str, Any], bool]:
+def read_table_as_in_version_0_2(path: Path, columns: ColumnNames) -> tuple[dict[str, Any], bool]:
     """Read a table as fedsim 0.2 did. Return the arrays x, y and client, and whether y holds regression targets."""
     import pandas as pd
 

@@ -16,8 +16,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.stored_input import is_stored_input
-from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_imprecise_columns
+from fedsim.core.config.stored_input import is_loading_saved_scenario
+from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.table_file import Column, TableFile
 from fedsim.plugins.suggestions import did_you_mean
@@ -103,7 +103,7 @@ class ParsedTable:
     warnings: tuple[tuple[str, str], ...]
 
 
-def format_names(names: Iterable[object]) -> str:
+def join_names_for_message(names: Iterable[object]) -> str:
     """Join names with commas for a message. A long list is cut short with an ellipsis."""
     texts = [str(name) for name in names]
     return ", ".join(texts[:MAX_LISTED_NAMES]) + (", ..." if len(texts) > MAX_LISTED_NAMES else "")
@@ -115,7 +115,10 @@ def find_column(file: TableFile, name: str, key: str) -> int:
     if len(matches) > 1:
         raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
     if not matches:
-        hint = did_you_mean(name, file.names) or f"; it has {format_names([column[:40] for column in file.names])}"
+        hint = (
+            did_you_mean(name, file.names)
+            or f"; it has {join_names_for_message([column[:40] for column in file.names])}"
+        )
         if file.lines is not None and any(
             normalize_number(column, "point") not in (None, "nan") for column in file.names
         ):
@@ -255,14 +258,14 @@ class TableParser:
         texts, codes = _find_distinct_cells(column.cells())
         problem = self._describe_text_in_numeric_column(column)
         if problem is not None:
-            if self.features is None or not has_few_values(len(texts), len(codes)):
+            if self.features is None or not has_few_distinct_values(len(texts), len(codes)):
                 raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
             self._warnings.append(("features", f"the column {column.name!r} is one-hot encoded; it {problem}"))
         categories, values = _encode_categories(["" if text == "?" else text for text in texts], codes)
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
-        if is_nearly_unique(len(categories), len(codes)):
+        if has_mostly_distinct_values(len(categories), len(codes)):
             self._warn_about_row_id_feature(column.name)
         self._warn_about_near_duplicate_categories(
             "features", f"values of the column {column.name!r}", categories, "correct the file"
@@ -279,7 +282,7 @@ class TableParser:
         present = column.values[~np.isnan(values)]
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
-        if find_imprecise_columns(present) and not is_stored_input():
+        if find_columns_imprecise_in_float32(present) and not is_loading_saved_scenario():
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
         if _is_row_id_column(column.name, column.values[: self.files[0].num_rows]):
             self._warn_about_row_id_feature(column.name)
@@ -312,10 +315,10 @@ class TableParser:
             row = int(is_text[codes].argmax())
             cell = _quote_cell_for_message(column, row)
             problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row_location(row)}"
-            if not has_few_values(len(classes), len(codes)):
+            if not has_few_distinct_values(len(classes), len(codes)):
                 raise ColumnError("label", f"{problem}; correct the cell")
             self._warnings.append(("label", f"{problem}, so each value is a class"))
-        if is_nearly_unique(len(classes), len(codes)):
+        if has_mostly_distinct_values(len(classes), len(codes)):
             problem = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
             advice = "choose a column of classes, or write numbers without units"
             raise ColumnError("label", f"{problem}, such as {classes[0][:40]!r}; {advice}")
@@ -352,7 +355,7 @@ class TableParser:
         alike = [" and ".join(map(repr, group)) for group in groups.values() if len(group) > 1]
         if alike:
             message = f"these {what} count as different, but differ only in case or a final period"
-            self._warnings.append((key, f"{message}: {format_names(alike)}; {advice}"))
+            self._warnings.append((key, f"{message}: {join_names_for_message(alike)}; {advice}"))
 
     def _select_complete_rows(
         self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
@@ -393,17 +396,17 @@ class TableParser:
         binary = (feature for feature in features if feature.categories is None and not feature.values[is_one].any())
         others = [feature for feature in binary if np.array_equal(np.unique(feature.values), [0, 1])]
         if others and np.array_equal(sum(feature.values for feature in others), ~is_one):
-            names = format_names([repr(feature.name) for feature in others])
+            names = join_names_for_message([repr(feature.name) for feature in others])
             problem = f"{label.name!r} and the features {names} are one-hot targets"
             self._warnings.append(("label", f"{problem}, so the features reveal the label; use one column of classes"))
 
 
-def has_few_values(num_distinct: int, num_rows: int) -> bool:
+def has_few_distinct_values(num_distinct: int, num_rows: int) -> bool:
     """Return whether a column has so few distinct values that they may be categories."""
     return num_distinct <= min(MAX_NUMERIC_CATEGORIES, num_rows / 2)
 
 
-def is_nearly_unique(num_distinct: int, num_rows: int) -> bool:
+def has_mostly_distinct_values(num_distinct: int, num_rows: int) -> bool:
     """Return whether a column has about as many distinct values as rows."""
     return num_rows >= 10 and num_distinct > 0.8 * num_rows
 
@@ -413,7 +416,7 @@ def _is_row_id_column(name: str, values: Vector) -> bool:
     if len(values) < 10 or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
-        return is_nearly_unique(len(np.unique(values)), len(values))
+        return has_mostly_distinct_values(len(np.unique(values)), len(values))
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric
+from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
 from fedsim.tabular.cells import Dialect, TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import normalize_column_name, normalize_text
@@ -140,6 +140,6 @@ def _convert_parquet_column(name: str, series: pd.Series[Any]) -> Column:
     def cells() -> list[str]:
         return [str(value) if is_present else "" for value, is_present in zip(series.tolist(), present, strict=True)]
 
-    if is_numeric(series):
+    if is_numeric_column(series):
         return Column(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
     return Column(name, np.full(len(series), np.nan), present, cells)

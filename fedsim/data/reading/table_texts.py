@@ -43,7 +43,7 @@ class TextTable(EncodedTable):
         return replace(EncodedTable(**attributes), x=train.x, y=train.y, test=test)
 
 
-def attach_texts(
+def attach_text_columns(
     numbered: Partitioned,
     columns: Mapping[str, FeatureColumn],
     label: str,

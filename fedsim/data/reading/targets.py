@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.stored_input import began_in_old_release
+from fedsim.core.config.stored_input import is_loading_run_from_old_release
 from fedsim.core.data import TargetArray
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data.partitioned import Partitioned
@@ -49,7 +49,9 @@ class TrainingTargets:
         return self.num_classes > 0 and self.y.ndim == 1
 
 
-def interpret_targets(source: str, y: Array, y_test: Array | None, *, is_regression: bool = False) -> TrainingTargets:
+def convert_targets_to_classes_or_floats(
+    source: str, y: Array, y_test: Array | None, *, is_regression: bool = False
+) -> TrainingTargets:
     """Decide whether targets are classes or real numbers, and convert the training and test targets accordingly.
 
     With `is_regression`, they are always regression targets.
@@ -74,7 +76,10 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, is_regress
         if min(int(part.min(initial=0)) for part in integers) >= 0:
             classes = 1 + max(int(part.max(initial=0)) for part in integers)
             return TrainingTargets(integers[0], integers[1] if others else None, classes)
-        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in integers) and not began_in_old_release():
+        if (
+            all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in integers)
+            and not is_loading_run_from_old_release()
+        ):
             for name, part in zip(parts, integers, strict=True):
                 if part.max() < 0:
                     raise ScenarioError(
@@ -93,7 +98,7 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """
     filtered = dict(arrays)
     labels = {name: y for name in ("y", "y_test") if (y := arrays.get(name)) is not None}
-    if began_in_old_release() or any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
+    if is_loading_run_from_old_release() or any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
         return filtered
     if any(((y < 0) & (y != IGNORE_INDEX)).any() for y in labels.values()):  # Then -100 is a number like the others.
         return filtered
@@ -105,7 +110,7 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return filtered
 
 
-def convert_to_regression(data: Partitioned) -> Partitioned:
+def convert_labels_to_regression_targets(data: Partitioned) -> Partitioned:
     """Convert classification data to regression data, by replacing each class index with its original number.
 
     Raises

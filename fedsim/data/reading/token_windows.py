@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.data.partitioned import Partitioned, build_partitioned
+from fedsim.data.partitioned import Partitioned, build_partitioned_dataset
 
 Ints = npt.NDArray[np.int64]
 
@@ -64,7 +64,7 @@ class WindowSplitter:
             _split_inputs_and_targets(np.concatenate(test_windows)),
         )
         data, overlap = (
-            build_partitioned(x, y, owners, len(train_windows), size, test=test),
+            build_partitioned_dataset(x, y, owners, len(train_windows), size, test=test),
             (self.window - 1) // self.stride,
         )
         return OverlappingWindows(**vars(data), overlap=overlap) if overlap else data

@@ -8,7 +8,12 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_within_clients, split_client_test_sets
+from fedsim.data.partitioned import (
+    Partitioned,
+    build_partitioned_dataset,
+    select_train_indices_per_client,
+    split_client_test_sets,
+)
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.token_windows import OverlappingWindows
 
@@ -47,7 +52,7 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
         is_train = from_end > np.where(sizes > 0, sizes + overlap, 0)[owners]
     else:
         is_train = np.zeros(len(owners), bool)
-        is_train[hold_out_within_clients(owners, fraction, seed, "validation")] = True
+        is_train[select_train_indices_per_client(owners, fraction, seed, "validation")] = True
         is_validation = ~is_train
     test = loaded.select_examples(loaded.order[is_validation])
     for array in (test.x, test.y):
@@ -82,6 +87,6 @@ def _load_into_memory(data: ClientData) -> Partitioned:
         y.append(rows.y[is_present])
     owners = np.repeat(np.arange(data.num_clients), counts)
     empty = x[0][:0], y[0][:0]
-    return build_partitioned(
+    return build_partitioned_dataset(
         np.concatenate(x), np.concatenate(y), owners, data.num_clients, data.num_classes, test=empty
     )

@@ -32,7 +32,7 @@ from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.formats import VersionedFormat
 from fedsim.core.state import OUTLINE, UnsavableError, flatten_state, pack_state, restore_state, save_arrays
 from fedsim.plugins.errors import PluginError
-from fedsim.system.files import atomic_folder, check_path
+from fedsim.system.files import check_path, create_folder_atomically
 from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
 
 
@@ -139,7 +139,7 @@ def _drop_probe_rules_not_in_checkpoint(template: Any, arrays: Mapping[str, npt.
     return replace(template, progress=replace(progress, compared_rule_states=saved_states))
 
 
-def format_folder_name(round: int) -> str:
+def format_checkpoint_folder_name(round: int) -> str:
     """Return the name of a checkpoint's folder. The names sort by round."""
     return f"round-{round:08d}"
 
@@ -176,7 +176,7 @@ def write_checkpoint(
     if isinstance(base, CheckpointURL):
         _write_remote_checkpoint(base, state, write_nodes, manifest, keep, on_step)
         return
-    final = base / format_folder_name(round)
+    final = base / format_checkpoint_folder_name(round)
     if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
         try:
             verify_checkpoint(final, run, scenario_hash)
@@ -185,7 +185,7 @@ def write_checkpoint(
             shutil.rmtree(final)
     base.mkdir(parents=True, exist_ok=True)
     on_step("checkpoint.open")
-    with atomic_folder(final) as folder:
+    with create_folder_atomically(final) as folder:
         save_arrays(folder / STATE_FILE, _pack_state(state))
         on_step("checkpoint.nodes")
         write_nodes(folder)
@@ -224,7 +224,7 @@ def _write_remote_checkpoint(
 
     A checkpoint counts only if it has a manifest, so the manifest is written last and deleted first.
     """
-    final = base / format_folder_name(manifest.round)
+    final = base / format_checkpoint_folder_name(manifest.round)
     final.remove(MANIFEST_FILE)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
@@ -236,7 +236,7 @@ def _write_remote_checkpoint(
         (folder / MANIFEST_FILE).write_text(json.dumps(asdict(replace(manifest, files=files)), indent=1))
         final.upload(folder)
     on_step("checkpoint.prune")
-    earlier = [name for name in base.list_names() if name < format_folder_name(manifest.round)]
+    earlier = [name for name in base.list_entry_names() if name < format_checkpoint_folder_name(manifest.round)]
     complete = [name for name in earlier if (base / name).has_file(MANIFEST_FILE)]  # The others were interrupted.
     retained = complete[max(0, len(complete) - (keep - 1)) :]
     for name in earlier:
@@ -280,7 +280,7 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
         raise build_error(f"the checkpoint belongs to run {manifest.run}, not to run {run}")
     if manifest.scenario_hash != scenario_hash:
         raise build_error("the checkpoint belongs to another scenario")
-    if STATE_FILE not in manifest.files or format_folder_name(manifest.round) != path.name:
+    if STATE_FILE not in manifest.files or format_checkpoint_folder_name(manifest.round) != path.name:
         raise build_error(
             f"the checkpoint's manifest names another round than its folder, or has no entry for {STATE_FILE}"
         )
@@ -348,7 +348,7 @@ def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
     if isinstance(base, CheckpointURL):
         return [
             base / name
-            for name in base.list_names()
+            for name in base.list_entry_names()
             if name.startswith("round-") and (base / name).has_file(MANIFEST_FILE)
         ]
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []

@@ -10,9 +10,9 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.inputs import resolve_path
 from fedsim.participation.buffered.config import BufferedServer
-from fedsim.participation.buffered.file import read_arrivals
+from fedsim.participation.buffered.file import read_arrival_schedule
 from fedsim.participation.buffered.jobs import ArrivalSchedule
-from fedsim.participation.buffered.recorded_schedule import build_listed_schedule
+from fedsim.participation.buffered.recorded_schedule import build_schedule_from_arrival_list
 from fedsim.participation.buffered.simulated_schedule import SimulatedSchedule
 from fedsim.participation.faults import Faults
 from fedsim.participation.simulator import ParticipationSimulator
@@ -36,7 +36,7 @@ def build_arrival_schedule(
     if problems := [f"server.{key}: {message}" for key, message in server.find_problems_in(info)]:
         raise ScenarioError("\n".join(problems))
     if server.file is not None:
-        return read_arrivals(resolve_path(server.file, info.folder), info.num_clients).drop_stale_updates(
+        return read_arrival_schedule(resolve_path(server.file, info.folder), info.num_clients).drop_stale_updates(
             server.max_staleness
         )
     assert environment.clock is not None, "a buffered server always has a clock"
@@ -45,7 +45,7 @@ def build_arrival_schedule(
         1, all_clients, environment.local_steps, *environment.count_message_bytes(1)
     )
     if server.arrivals is not None:
-        return build_listed_schedule(server.arrivals, durations).drop_stale_updates(server.max_staleness)
+        return build_schedule_from_arrival_list(server.arrivals, durations).drop_stale_updates(server.max_staleness)
     return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)
 
 
@@ -60,7 +60,7 @@ def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
         continue
 
 
-def has_synchronous_arrivals(server: BufferedServer, process: ParticipationProcess) -> bool:
+def is_arrival_schedule_synchronous(server: BufferedServer, process: ParticipationProcess) -> bool:
     """Return whether an asynchronous server's arrival schedule is equivalent to synchronous training.
 
     This is the case if each step in `server.arrivals` receives exactly the clients that `process` samples for that

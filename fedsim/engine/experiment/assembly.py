@@ -18,28 +18,28 @@ from fedsim.core import (
     ScenarioError,
     TargetSpec,
 )
-from fedsim.core.config.inputs import HashedInput, require_unchanged
-from fedsim.core.config.stored_input import began_in_old_release, is_stored_input
+from fedsim.core.config.inputs import HashedInputFile, require_unchanged_input_files
+from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import detect_channels_last
-from fedsim.data.reading.targets import convert_to_regression, require_binary_targets
+from fedsim.data.reading.targets import convert_labels_to_regression_targets, require_binary_targets
 from fedsim.engine.experiment import uplink
-from fedsim.engine.experiment.arrivals import check_arrival_schedule, has_synchronous_arrivals
+from fedsim.engine.experiment.arrivals import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.components import Experiment, build_environment_info
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.models import Model
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
-from fedsim.models.lora.factors import AdapterLayout, find_paused_entries
+from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.resampling import is_independent_bernoulli, make_cohort_sampler
 from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.probe import explain_unsupported_probe
-from fedsim.scenario.plugins import explain_error, reject_edited_plugins
+from fedsim.scenario.plugins import explain_plugin_or_memory_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, choose_default_loss
 
@@ -68,7 +68,7 @@ def compute_objective_weights(weights: str, num_examples: np.ndarray[Any, np.dty
 
 
 def build_experiment(
-    scenario: Scenario, data: ClientData | None = None, inputs: Sequence[HashedInput] | None = None
+    scenario: Scenario, data: ClientData | None = None, inputs: Sequence[HashedInputFile] | None = None
 ) -> Experiment:
     """Load a scenario's data and build the components of its run. Nothing is trained, and no worker is started.
 
@@ -100,19 +100,19 @@ def build_experiment(
         reject_edited_plugins(scenario)
         hashed_inputs = hash_input_files(scenario, inputs or ())
         if inputs is not None:
-            require_unchanged(inputs, hashed_inputs, "since this run was planned")
+            require_unchanged_input_files(inputs, hashed_inputs, "since this run was planned")
         experiment = _build_experiment_components(scenario, data, hashed_inputs)
-        require_unchanged(hashed_inputs)  # Check again, because a file may have changed while it was read.
+        require_unchanged_input_files(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
         raise add_source_locations(scenario, error) from error
     except FedsimError:
         raise
     except Exception as error:
-        raise explain_error(scenario, error) from None
+        raise explain_plugin_or_memory_error(scenario, error) from None
 
 
-def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
+def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
     """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
     if not isinstance(data, Partitioned):
         return data
@@ -127,7 +127,7 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         )
     loss = None if scenario.task is None else scenario.task.loss
     if loss is not None and loss.model_output_kind == "numbers":
-        data = convert_to_regression(data)
+        data = convert_labels_to_regression_targets(data)
     if loss is not None and loss.model_output_kind == "yes or no":
         require_binary_targets(data)
     if scenario.model.takes_token_ids and data.x.dtype != np.int64:
@@ -141,7 +141,7 @@ def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
         scenario.model.is_convolutional or scenario.client.augment or getattr(scenario.data, "normalise", None)
     )
     # The data of a stored run was already accepted when the run began.
-    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_stored_input()
+    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_loading_saved_scenario()
     if uses_channels and is_layout_unset and detect_channels_last(data.input_shape):
         text = (
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
@@ -176,7 +176,7 @@ def is_main_thread() -> bool:
 
 
 def _build_experiment_components(
-    scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]
+    scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInputFile, ...]
 ) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not is_main_thread():
         raise ScenarioError(
@@ -185,9 +185,9 @@ def _build_experiment_components(
     if data is None:
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
-    data = convert_data(scenario, data)
+    data = convert_data_for_model(scenario, data)
     info = build_environment_info(scenario, data, inputs)
-    if began_in_old_release():
+    if is_loading_run_from_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     server = scenario.buffered_server
     devices = Devices() if scenario.devices is None and server is not None else scenario.devices
@@ -198,7 +198,7 @@ def _build_experiment_components(
         raise ScenarioError(f"engine.nodes: {text}")
     # If the clients' speeds decide who takes part, the participation probabilities are unknown.
     depends_on_speed = (clock is not None and clock.can_drop_clients) or (
-        server is not None and not has_synchronous_arrivals(server, process)
+        server is not None and not is_arrival_schedule_synchronous(server, process)
     )
     probabilities = None if depends_on_speed else process.probabilities
     if probabilities is not None and scenario.faults is not None:
@@ -245,15 +245,17 @@ def _build_experiment_components(
     if experiment.task is not None:
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
-    if experiment.uplink_plan is not None:
-        changes = uplink.uploads_stored_vector_changes(strategy.rule, population)
+    if experiment.uplink_compression_settings is not None:
+        changes = uplink.needs_client_state_delta_upload(strategy.rule, population)
         uplink.check_codec(
-            experiment.uplink_plan.codec, uplink.compute_update_length(scenario, size), sends_differences=changes
+            experiment.uplink_compression_settings.codec,
+            uplink.compute_update_length(scenario, size),
+            sends_differences=changes,
         )
     if experiment.lora_adapters is not None:
         _check_lora_adapters(experiment.lora_adapters, scenario)
     if server is not None:
-        check_arrival_schedule(experiment.arrival_schedule, scenario.rounds)
+        check_arrival_schedule(experiment.update_arrival_schedule, scenario.rounds)
     _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         _check_probe_supports_rule(strategy, population, size, strategy.name)
@@ -262,13 +264,13 @@ def _build_experiment_components(
 
 def _check_lora_adapters(adapters: AdapterLayout, scenario: Scenario) -> None:
     """Raise ScenarioError if the LoRA method conflicts with the private parameters or with the compression method."""
-    if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.base_shapes):
+    if adapters.lora.updates_base_weights and len(adapters.layer_names) < len(adapters.corrected_base_weight_shapes):
         raise ScenarioError(
             f"model.lora.method: {adapters.lora.method} needs all LoRA factors on the server, but some are private "
             "to the clients; remove the LoRA factors from the private parameters, or use `method: fedit`"
         )
     for round in (1, 2):
-        paused = find_paused_entries(adapters.lora, adapters.layout, round)
+        paused = mask_parameters_frozen_in_round(adapters.lora, adapters.layout, round)
         if paused is not None and scenario.uplink is not None:
             uplink.check_codec(scenario.uplink, int((~paused).sum()))
 

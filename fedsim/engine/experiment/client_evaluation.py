@@ -16,14 +16,14 @@ from fedsim.clients.client_evaluation import (
     build_fine_tuning_config,
     sample_evaluation_clients,
     select_client_test_data,
-    summarize_distribution,
+    summarize_per_client_metric,
 )
-from fedsim.clients.evaluation import EvaluationRunner, Evaluator, rename_to_metrics
+from fedsim.clients.evaluation import EvaluationRunner, Evaluator, convert_to_reported_metric_names
 from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.rng import Mask
 from fedsim.core.segments import ParameterRoles
-from fedsim.metrics.client_scores import ClientScores, group_by_absence
+from fedsim.metrics.client_scores import ClientScores, average_by_rounds_absent
 from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
 from fedsim.participation.held_out import draw_held_out_clients
 from fedsim.scenario import Scenario
@@ -119,14 +119,16 @@ class ClientEvaluation:
         """
         metrics, trains = dict[str, float](), ~self.is_held_out
         for kind, values in scores.values.items():
-            prefix, counted = f"{kind}_{scores.metric}", scores.get_included_values(kind)
-            metrics |= summarize_distribution(prefix, counted, self.evaluator.metric.better)
+            prefix, counted = f"{kind}_{scores.metric}", scores.get_scores_of_included_clients(kind)
+            metrics |= summarize_per_client_metric(prefix, counted, self.evaluator.metric.better)
             if self.probabilities is not None:
                 metrics |= average_by_participation_decile(prefix, counted[trains], self.probabilities[trains])
             for key in GROUPS_BY_MODEL_KIND[kind]:
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
-            for lengths, mean in group_by_absence(counted, scores.rounds_absent).items() if kind != "client" else ():
+            for lengths, mean in (
+                average_by_rounds_absent(counted, scores.rounds_absent).items() if kind != "client" else ()
+            ):
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
         return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._client_groups_with_own_metrics}
@@ -184,7 +186,7 @@ def evaluate_models(
     distributes the evaluation to the workers. By default, this process evaluates.
     """
     if models[0][1] is None:
-        metrics = rename_to_metrics(evaluator.evaluate(models[0][0], run))
+        metrics = convert_to_reported_metric_names(evaluator.evaluate(models[0][0], run))
     else:
         metrics, weighted_mean = {}, dict[str, float]()
         for number, (params, members) in enumerate(models):
@@ -200,7 +202,7 @@ def evaluate_models(
                 name: weighted_mean.get(name, 0.0) + share * value for name, value in cluster_metrics.items()
             }
             metrics |= {f"cluster_{name}.{number}": value for name, value in cluster_metrics.items()}
-        metrics |= rename_to_metrics(weighted_mean)
+        metrics |= convert_to_reported_metric_names(weighted_mean)
     return metrics
 
 

@@ -36,9 +36,9 @@ from fedsim.core import (
     Task,
 )
 from fedsim.core.clusters import ClusterRule
-from fedsim.core.config.inputs import HashedInput, resolve_path
+from fedsim.core.config.inputs import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
-from fedsim.core.flower_project import read_project
+from fedsim.core.flower_project import read_flower_project
 from fedsim.core.sums import DELTA
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import QuadraticData
@@ -53,7 +53,7 @@ from fedsim.participation.buffered.simulator import BufferedParticipationSimulat
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
 from fedsim.scenario import Scenario
-from fedsim.scenario.sections import get_requested_device, is_deterministic
+from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
@@ -100,7 +100,7 @@ class Experiment:
     process: ParticipationProcess
     population: Population
     clock: VirtualClock | None = None
-    inputs: tuple[HashedInput, ...] = ()
+    inputs: tuple[HashedInputFile, ...] = ()
     recorded_scalars: RecordedScalars | None = None
 
     @property
@@ -109,7 +109,7 @@ class Experiment:
         rule: Rule = self.scenario.strategy.rule
         return rule
 
-    def compute_initial_diagnostics(self) -> tuple[RuleState, Diagnostics]:
+    def compute_initial_rule_metrics(self) -> tuple[RuleState, Diagnostics]:
         """Find out which metrics the aggregation rule reports, by running it on a round without participants.
 
         Return the rule's initial state, built for a model with no parameters, and the metrics of that round.
@@ -118,7 +118,7 @@ class Experiment:
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
-    def list_metric_conditions(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
+    def list_features_and_metric_names(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return the facts that determine which metrics a run will report, so that they can be listed before training.
 
         Returns
@@ -126,11 +126,11 @@ class Experiment:
         The features that the run uses, such as "privacy" or "lora", and the names of the metrics that its strategy, its
         task and its per-client evaluation add.
         """
-        scenario, (state, diagnostics) = self.scenario, self.compute_initial_diagnostics()
+        scenario, (state, diagnostics) = self.scenario, self.compute_initial_rule_metrics()
         mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
         conditions: dict[Fact, bool] = {
-            "server": self.gossip_plan is None,
-            "peers": self.gossip_plan is not None,
+            "server": self.gossip_settings is None,
+            "peers": self.gossip_settings is not None,
             "labels": self.task is not None and "accuracy" in self.task.metric_names,
             "optimum": isinstance(self.data, QuadraticData),
             "memories": scenario.strategy.stores_updates,
@@ -187,20 +187,24 @@ class Experiment:
         return bool(correction.get_stored_vector_means(correction.start(np.zeros(0, np.float32), self.population)))
 
     @property
-    def stored_vector_names(self) -> tuple[str, ...]:
+    def client_stored_vector_names(self) -> tuple[str, ...]:
         """The names of the model-sized vectors that each client stores between rounds, such as its last update."""
         names = (
             *((DELTA,) if self.stores_updates else ()),
             *(name for hooks in self.client_hooks for name in hooks.stored_vectors),
         )
-        return names if self.uplink_plan is None else (*names, *self.uplink_plan.feedback_memory_names)
+        return (
+            names
+            if self.uplink_compression_settings is None
+            else (*names, *self.uplink_compression_settings.error_feedback_vector_names)
+        )
 
     @cached_property
-    def uplink_plan(self) -> UplinkSettings | None:
+    def uplink_compression_settings(self) -> UplinkSettings | None:
         """The settings for compressing the clients' updates, or None if the updates are sent uncompressed."""
         if self.scenario.personal is not None and not self.trainer.layout.size:  # All parameters are private.
             return None
-        return compression.build_uplink_plan(self.scenario, self.data, self.population)
+        return compression.build_uplink_settings(self.scenario, self.data, self.population)
 
     @property
     def personal_state_size(self) -> int:
@@ -217,9 +221,9 @@ class Experiment:
         """Whether clients keep state between rounds on their worker, so that a worker failure loses this state."""
         buffers = self.trainer.layout.buffers
         has_state = (
-            self.stored_vector_names
+            self.client_stored_vector_names
             or self.personal_state_size
-            or self.trainer.carries_batches
+            or self.trainer.resumes_data_order_across_rounds
             or self.custom_training is not None
         )
         has_state = (
@@ -230,7 +234,11 @@ class Experiment:
     @property
     def can_train_on_any_host(self) -> bool:
         """Whether any worker can train any client with the same result, so that idle workers can take over clients."""
-        return self.trainer.clients_per_call == 1 and not self.has_client_state and self.uplink_plan is None
+        return (
+            self.trainer.clients_per_call == 1
+            and not self.has_client_state
+            and self.uplink_compression_settings is None
+        )
 
     @property
     def rescales_stored_updates(self) -> bool:
@@ -242,11 +250,11 @@ class Experiment:
         """The run's settings that client sampling depends on, such as the seed and the number of clients."""
         return build_environment_info(self.scenario, self.data, self.inputs)
 
-    def create_prober(self) -> BiasVarianceProbe | None:
+    def create_bias_variance_probe(self) -> BiasVarianceProbe | None:
         """Create the probe that measures the bias and variance of the server's update. Return None without `probe:`."""
         if self.scenario.probe is None:
             return None
-        arrivals = None if self.scenario.buffered_server is None else self.arrival_schedule
+        arrivals = None if self.scenario.buffered_server is None else self.update_arrival_schedule
         return BiasVarianceProbe(
             self.scenario,
             self.environment_info,
@@ -276,7 +284,7 @@ class Experiment:
         numerics.set_reproducible_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
-        with gpu.hiding_gpus_on_cpu(self.device):
+        with gpu.hide_gpus_if_device_is_cpu(self.device):
             settings = scenario.model, scenario.client, self.data, scenario.seed
             return create_trainer(*settings, "cpu", loss, self.custom_training, scenario.personalization)
 
@@ -287,7 +295,7 @@ class Experiment:
         if client.app is not None:
             from fedsim.backends.flower.app_training import ClientAppTraining
 
-            project = read_project(resolve_path(client.app, scenario.folder).absolute())
+            project = read_flower_project(resolve_path(client.app, scenario.folder).absolute())
             return ClientAppTraining.from_scenario(project, client.run_config, client.train_config)
         if isinstance(client.work, BuiltInTraining):
             return None
@@ -304,7 +312,7 @@ class Experiment:
         if self.task is not None:
             # This explains a faulty model or loss better than building the trainer would.
             evaluator.check_model_and_loss()
-            evaluator.use_kernel(self.trainer.kernel_choice.kernel)
+            evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
         return evaluator
 
     @cached_property
@@ -315,18 +323,18 @@ class Experiment:
         parts = self.data, self.population, self.task, self.evaluator, self.trainer.segments
         return create_client_evaluation(self.scenario, *parts)
 
-    def create_environment(self) -> ParticipationSimulator:
+    def create_participation_simulator(self) -> ParticipationSimulator:
         """Create the simulation of which clients are available in each round, and which of them reply in time."""
         environment, server = self._create_participation_simulator(), self.scenario.buffered_server
         if server is None:
             return environment
         shared = environment.process, environment.clock, environment.local_steps, environment.model_bytes
         return BufferedParticipationSimulator(
-            *shared, schedule=self.arrival_schedule, max_staleness=server.max_staleness
+            *shared, schedule=self.update_arrival_schedule, max_staleness=server.max_staleness
         )
 
     @cached_property
-    def arrival_schedule(self) -> ArrivalSchedule:
+    def update_arrival_schedule(self) -> ArrivalSchedule:
         """The schedule on which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_participation_simulator()
@@ -352,7 +360,7 @@ class Experiment:
     def create_server_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
         """Create the server's Flower strategy: an aggregation rule, clustered FL, or one of Flower's own."""
         strategy = self._create_strategy(environment)
-        environment.count_extra_bytes = strategy.predict_extra_bytes
+        environment.count_extra_bytes = strategy.predict_extra_traffic_bytes
         return strategy
 
     def _create_strategy(self, environment: ParticipationSimulator) -> ServerStrategy:
@@ -363,7 +371,7 @@ class Experiment:
         create_strategy = partial(
             RuleStrategy,
             num_nodes=nodes,
-            has_rounded_memories=bool(self.stored_vector_names) and scenario.memory.dtype != "float32",
+            has_rounded_memories=bool(self.client_stored_vector_names) and scenario.memory.dtype != "float32",
             stores_updates=self.stores_updates,
             learning_rates=scenario.client.get_lr if self.rescales_stored_updates else None,
             layout=trainer.layout,
@@ -395,7 +403,7 @@ class Experiment:
         )
 
     @cached_property
-    def gossip_plan(self) -> GossipSettings | None:
+    def gossip_settings(self) -> GossipSettings | None:
         """The settings that the workers need for decentralized (gossip) training, or None if the run has a server."""
         rule = self.scenario.strategy
         if not isinstance(rule, Gossip):
@@ -435,38 +443,38 @@ class Experiment:
             work=self.scenario.client,
             seed=self.scenario.seed,
             device=device or self.device,
-            deterministic=is_deterministic(self.scenario.engine),
-            memory_dtype=self.scenario.memory.dtype if self.stored_vector_names else None,
+            deterministic=requires_deterministic_gpu_kernels(self.scenario.engine),
+            memory_dtype=self.scenario.memory.dtype if self.client_stored_vector_names else None,
             memory_folder=memory_folder,
-            memory_names=self.stored_vector_names,
+            memory_names=self.client_stored_vector_names,
             client_hooks=self.client_hooks,
-            gossip=self.gossip_plan,
+            gossip=self.gossip_settings,
             custom_training=self.custom_training,
             task=self.task,
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
-            uplink=self.uplink_plan,
+            uplink=self.uplink_compression_settings,
             personal=self.scenario.personalization,
             last_seen=self.scenario.evaluate.last_seen,
             faults=None if faults is None else partial(faults.draw_faults, self.scenario.seed),
             buffered=server is not None,
         )
 
-    def estimate_node_costs(self) -> dict[int, float]:
+    def estimate_node_training_costs(self) -> dict[int, float]:
         """Estimate the work per round of each node (group of clients), as the expected number of examples processed."""
         clients = np.arange(self.population.num_clients, dtype=np.int64)
         expected = self.process.probabilities
-        costs = self.trainer.predict_client_costs(clients) * (1.0 if expected is None else expected)
+        costs = self.trainer.predict_examples_per_client(clients) * (1.0 if expected is None else expected)
         # Client i is on node i mod num_nodes.
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
-    def estimate_task_cost(self, node: int, asked: Task | RecordDict) -> float:
+    def estimate_training_task_cost(self, node: int, asked: Task | RecordDict) -> float:
         """Estimate the work of a node's training request, as the number of examples that its clients process."""
         # In a message of a built-in Flower strategy, client i is node i.
-        clients = records.read_task_clients(asked) if records.is_task(asked) else np.array([node])
-        return float(self.trainer.predict_client_costs(clients).sum())
+        clients = records.read_task_clients(asked) if records.is_training_task(asked) else np.array([node])
+        return float(self.trainer.predict_examples_per_client(clients).sum())
 
 
-def build_environment_info(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> EnvironmentInfo:
+def build_environment_info(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInputFile]) -> EnvironmentInfo:
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)

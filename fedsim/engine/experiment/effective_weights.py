@@ -41,7 +41,7 @@ def predict_effective_weights(
         coefficients = (
             coefficients
             if rates is None
-            else coefficients.rescale_stored(compute_rescaling_factors(rates, last_seen, cohort.round))
+            else coefficients.rescale_stored_updates(compute_rescaling_factors(rates, last_seen, cohort.round))
         )
         if coefficients.stale is not None:
             total += np.where(

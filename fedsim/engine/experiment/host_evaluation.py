@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.evaluation import ChunkResults, EvaluationJob
+from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob
 from fedsim.engine.experiment.components import Experiment
 
 MIN_FLOPS_TO_DISTRIBUTE = 2e10
@@ -26,7 +26,7 @@ class HostEvaluation:
         self._experiment, self._grid = experiment, grid
         self._nodes = grid.pick_one_node_per_host()
 
-    def should_use_hosts(self, *, can_overlap: bool) -> bool:
+    def should_evaluate_on_hosts(self, *, can_overlap: bool) -> bool:
         """Return whether an evaluation should run on the workers (hosts) instead of in the main process.
 
         `can_overlap` says that the main process could evaluate in the background while the next rounds train.
@@ -52,7 +52,7 @@ class HostEvaluation:
             parts = self._evaluate_on_nodes(self._nodes, job, count)
         return [result for part in parts for result in part.results]
 
-    def _evaluate_on_nodes(self, nodes: list[int], job: EvaluationJob, count: int) -> list[ChunkResults]:
+    def _evaluate_on_nodes(self, nodes: list[int], job: EvaluationJob, count: int) -> list[EvaluationChunkResults]:
         boundaries = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
         calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(boundaries), strict=True)}
         results = self._grid.call_nodes("evaluate", calls)
@@ -60,7 +60,7 @@ class HostEvaluation:
 
     @cached_property
     def _is_evaluation_worth_splitting(self) -> bool:
-        return self._evaluation_cost * self._experiment.trainer.example_flops >= MIN_FLOPS_TO_DISTRIBUTE
+        return self._evaluation_cost * self._experiment.trainer.flops_per_example >= MIN_FLOPS_TO_DISTRIBUTE
 
     @cached_property
     def _evaluation_cost(self) -> float:
@@ -78,5 +78,5 @@ class HostEvaluation:
     @cached_property
     def _training_cost(self) -> float:
         """The expected compute cost of training between two evaluations, counted in single-example forward passes."""
-        examples = sum(self._experiment.estimate_node_costs().values())
+        examples = sum(self._experiment.estimate_node_training_costs().values())
         return TRAINING_TO_FORWARD_RATIO * examples * self._experiment.scenario.evaluate.every

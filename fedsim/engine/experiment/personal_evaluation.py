@@ -58,7 +58,7 @@ class PersonalEvaluation:
             )
         return scores
 
-    def explain_incomplete_model(self) -> str | None:
+    def explain_missing_private_parameters(self) -> str | None:
         """Return a note for the user that the global model is evaluated without the clients' private parameters.
 
         Return None if there are no private parameters. If the run evaluates only the global model, log

@@ -45,11 +45,11 @@ def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
 def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
     encoder = TextEncoder(model, data.max_length)
     if "text" not in data.texts:
-        tokens = encoder.encode_pairs(data.texts["prompt"], data.texts["response"])
+        tokens = encoder.encode_prompt_response_pairs(data.texts["prompt"], data.texts["response"])
     elif model.head == "causal_lm":
         tokens = encoder.encode_documents(data.texts["text"])
     else:
-        tokens = encoder.encode_inputs(data.texts["text"])
+        tokens = encoder.encode_classifier_inputs(data.texts["text"])
     if tokens.num_truncated:
         text = f"{tokens.num_truncated:,} of {len(tokens.ids):,} rows are cut to {encoder.max_length} tokens"
         log.warning("data.max_length: %s", text)

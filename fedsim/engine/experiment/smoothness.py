@@ -46,7 +46,7 @@ def _compute_logistic_smoothness(x: Any) -> float:
     return float(np.linalg.eigvalsh(gram)[-1] / (4 * len(rows)))
 
 
-def compute_compression_scales(
+def compute_ef21w_client_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
     """Return each client's scale factor for EF21-W, the variant of error feedback that weights clients by smoothness.

@@ -13,7 +13,7 @@ from fedsim.engine.experiment import smoothness
 from fedsim.scenario import Scenario
 
 
-def build_uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkSettings | None:
+def build_uplink_settings(scenario: Scenario, data: ClientData, population: Population) -> UplinkSettings | None:
     """Return the settings for compressing the clients' updates, or None if the updates are not compressed."""
     codec = scenario.uplink
     if (
@@ -23,7 +23,7 @@ def build_uplink_plan(scenario: Scenario, data: ClientData, population: Populati
     if codec is None:
         return None
     rescales = codec.feedback != "none" and scenario.rescales_stored_updates
-    scales = smoothness.compute_compression_scales(codec.weights, data, population.weights, scenario.model)
+    scales = smoothness.compute_ef21w_client_scales(codec.weights, data, population.weights, scenario.model)
     return UplinkSettings(codec, scenario.seed, scales, rescales)
 
 
@@ -54,7 +54,7 @@ def check_codec(codec: Codec, size: int, *, sends_differences: bool = False) -> 
         raise ScenarioError(f"uplink.codec: {text}")
 
 
-def uploads_stored_vector_changes(rule: Rule, population: Population) -> bool:
+def needs_client_state_delta_upload(rule: Rule, population: Population) -> bool:
     """Return whether clients upload the change in a vector that they keep between rounds.
 
     For example, SCAFFOLD's clients upload the change in their control variates.
@@ -63,14 +63,14 @@ def uploads_stored_vector_changes(rule: Rule, population: Population) -> bool:
     for part in (rule, rule.get_correction()):
         if part is not None and part.stored_vectors:
             requests = part.ask(part.start(empty, population), empty_cohort).values()
-            if any(request.uploaded_vector in part.stored_vectors for request in requests):
+            if any(request.uploaded_vector_name in part.stored_vectors for request in requests):
                 return True
     return False
 
 
 def compute_update_length(scenario: Scenario, size: int) -> int:
     """Return the length of a client's update before compression, for a model with `size` parameters."""
-    num_scalars = scenario.client.work.count_scalars(scenario.client)
+    num_scalars = scenario.client.work.count_uploaded_scalars(scenario.client)
     return size if num_scalars is None else num_scalars
 
 

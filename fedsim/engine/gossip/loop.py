@@ -21,7 +21,7 @@ from fedsim.engine.round.loop import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
 from fedsim.strategies.gossip import GossipState
-from fedsim.strategies.peers.mixing import MixingRows, compute_spectral_gap
+from fedsim.strategies.peers.mixing import SparseMixingMatrix, compute_spectral_gap
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class GossipProgress:
 
     round: int
     gossip: GossipState
-    window: tuple[MixingRows, ...]
+    window: tuple[SparseMixingMatrix, ...]
     virtual_s: float = 0.0
 
 
@@ -48,10 +48,10 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     def create_initial_progress(self) -> GossipProgress:
         """Return the state of a gossip run before round 1."""
         return GossipProgress(
-            0, self.strategy.initialize_state(), (MixingRows.empty(),) * self.strategy.rule.spectral_window
+            0, self.strategy.initialize_state(), (SparseMixingMatrix.empty(),) * self.strategy.rule.spectral_window
         )
 
-    def restore_strategy(self, progress: GossipProgress) -> None:
+    def restore_strategy_state(self, progress: GossipProgress) -> None:
         """Give the gossip strategy its saved state: the undelivered messages and when each client trains next."""
         self.strategy.state = progress.gossip
 
@@ -63,9 +63,9 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         """Finish a gossip round: each client that has trained averages its model with the models of its neighbors."""
         strategy, train_seconds = self.strategy, replies.host_seconds
         failures = self.call_timed("step_s", strategy.receive_train_replies, round, replies.replies)
-        self.check_failures(round, failures)
-        messages = self.call_timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
-        sent = self.call_timed("send_s", self.grid.send_work, messages)
+        self.check_client_failures(round, failures)
+        messages = self.call_timed("step_s", lambda: list(strategy.configure_neighbor_averaging(round, self.grid)))
+        sent = self.call_timed("send_s", self.grid.send_training_tasks, messages)
         merged = self.call_timed("collect_s", self.grid.collect, sent)
         outcome = self.call_timed("step_s", strategy.step, round, merged.replies)
         merge_seconds = merged.host_seconds
@@ -73,7 +73,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             host: train_seconds.get(host, 0.0) + merge_seconds.get(host, 0.0)
             for host in {**train_seconds, **merge_seconds}
         }
-        return CompletedRound(self.environment.compute_attendance(round), outcome, host_seconds)
+        return CompletedRound(self.environment.compute_round_attendance(round), outcome, host_seconds)
 
     def advance_state(self, round: int, completed: CompletedRound[GossipRoundResult]) -> dict[str, float]:
         """Update the state of the gossip run after a round, and return the round's metrics."""
@@ -85,7 +85,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             (*before.window[1:], outcome.exchange.rows),
             before.virtual_s + (arrivals.seconds if arrivals is not None else 0.0),
         )
-        plan = self.experiment.gossip_plan
+        plan = self.experiment.gossip_settings
         assert plan is not None
         values = compute_gossip_metrics(outcome, completed.attendance, self.experiment.trainer.layout, plan)
         if arrivals is not None:
@@ -116,7 +116,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     def _exchange_messages(self, messages: Iterable[Message]) -> Sequence[Message]:
         return list(self.grid.send_and_receive(list(messages)))
 
-    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Fetch the final models of all clients from the workers.
 
         Returns

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedsim.clients.evaluation import rename_to_metrics
-from fedsim.clients.gossip.merge import TensorSlices
+from fedsim.clients.evaluation import convert_to_reported_metric_names
+from fedsim.clients.gossip.merge import ParameterTensorSlices
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.core import Layout
 from fedsim.core.sums import sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_participation_metrics
 from fedsim.participation.simulator import RoundAttendance
-from fedsim.server.base import sum_in_order
+from fedsim.server.base import sum_vectors_in_order
 from fedsim.server.gossip import GossipReply, GossipRoundResult
 
 PER_TENSOR_METRICS = (
@@ -33,7 +33,7 @@ def compute_gossip_metrics(
     clients = statistics.get("clients", 0.0)
     exchange = outcome.exchange
     num_sent = exchange.attempted - exchange.dropped
-    tensors = TensorSlices.from_layout(layout, plan.tensors)
+    tensors = ParameterTensorSlices.from_layout(layout, plan.tensors)
     statistics_bytes = 16 * len(tensors.names) if plan.restores_variance or plan.reports_variance else 0
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
@@ -51,7 +51,9 @@ def compute_gossip_metrics(
     return values | _compute_per_tensor_metrics(outcome, tensors, int(clients))
 
 
-def _compute_per_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlices, clients: int) -> dict[str, float]:
+def _compute_per_tensor_metrics(
+    outcome: GossipRoundResult, tensors: ParameterTensorSlices, clients: int
+) -> dict[str, float]:
     """Return, for each tensor of the model, a gossip round's metrics on the variance correction of its weights.
 
     Averaging models shrinks the variance of their weights, and the correction scales it back. The metrics are means
@@ -61,7 +63,7 @@ def _compute_per_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlice
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}
     values: dict[str, float] = {}
     for key, count_key, metric in PER_TENSOR_METRICS:
-        sums = sum_in_order([reply.values[key] for reply in replies if key in reply.values])
+        sums = sum_vectors_in_order([reply.values[key] for reply in replies if key in reply.values])
         if sums is not None and counts[count_key]:
             values |= {
                 f"{metric}.{name}": float(v) / counts[count_key] for name, v in zip(tensors.names, sums, strict=True)
@@ -72,7 +74,9 @@ def _compute_per_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlice
         values |= {
             f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, max_factors, strict=True)
         }
-    vanished = sum_in_order([reply.values["vanished"] for reply in outcome.merge_replies if "vanished" in reply.values])
+    vanished = sum_vectors_in_order(
+        [reply.values["vanished"] for reply in outcome.merge_replies if "vanished" in reply.values]
+    )
     if vanished is not None:
         values["num_degenerate"] = float(vanished.sum())
     return values
@@ -81,7 +85,7 @@ def _compute_per_tensor_metrics(outcome: GossipRoundResult, tensors: TensorSlice
 def compute_evaluation_metrics(replies: Sequence[GossipReply], num_clients: int) -> dict[str, float]:
     """Return a gossip run's evaluation metrics: those of the mean model, and statistics over the clients' models."""
     mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
-    values = rename_to_metrics(mean)
+    values = convert_to_reported_metric_names(mean)
     values["consensus_distance"] = sum(float(reply.values["distance"]) for reply in replies) / num_clients
     accuracy = np.concatenate([reply.arrays.get("accuracy", np.zeros(0)) for reply in replies])
     loss = np.concatenate([reply.arrays.get("loss", np.zeros(0)) for reply in replies])

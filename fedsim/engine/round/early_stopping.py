@@ -30,7 +30,7 @@ class EarlyStopping:
     virtual_s: float = 0.0
     finite: bool = True
 
-    def add_round_costs(self, values: Mapping[str, float]) -> EarlyStopping:
+    def add_round_traffic_and_time(self, values: Mapping[str, float]) -> EarlyStopping:
         """Return the early stopping state with a round's traffic and simulated time added to the totals."""
         down_and_up = values.get("bytes_down", 0.0) + values.get("bytes_up", 0.0)
         # Gossip has no server, so it reports `bytes_exchanged` instead of `bytes_down` and `bytes_up`.
@@ -55,13 +55,13 @@ class EarlyStopping:
             return replace(self, latest_value=value, best_value=value, values_since_best=0)
         return replace(self, latest_value=value, values_since_best=self.values_since_best + 1)
 
-    def stops_without_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
+    def is_stopping_for_lack_of_progress(self, stop: EarlyStoppingConfig, round: int) -> bool:
         """Return whether early stopping ends the run because its metric is not improving enough.
 
         The other reasons to stop are a reached target value and a used-up budget.
 
         >>> stopping = EarlyStopping(latest_value=0.3, values_since_best=5)
-        >>> stopping.stops_without_progress(EarlyStoppingConfig(metric="test_accuracy", patience=5), round=20)
+        >>> stopping.is_stopping_for_lack_of_progress(EarlyStoppingConfig(metric="test_accuracy", patience=5), round=20)
         True
         """
         return self.find_stop_reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None

@@ -43,7 +43,7 @@ class LoopProgress(Protocol):
         """The number of the last completed round."""
 
 
-class StepOutcome(Protocol):
+class AggregationOutcome(Protocol):
     """The protocol for the result of a round's aggregation step: which clients took part, and which failed."""
 
     @property
@@ -56,7 +56,7 @@ class StepOutcome(Protocol):
 
 
 ProgressT = TypeVar("ProgressT", bound=LoopProgress)
-OutcomeT = TypeVar("OutcomeT", bound=StepOutcome)
+OutcomeT = TypeVar("OutcomeT", bound=AggregationOutcome)
 
 
 def noop_phase_callback(point: str, round: int) -> None:
@@ -144,7 +144,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return self._progress
 
     @property
-    def is_restored(self) -> bool:
+    def has_starting_state(self) -> bool:
         """Whether the training loop has been given a state to start from: the initial state or a checkpoint."""
         return self._progress is not None
 
@@ -162,20 +162,20 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         end = rounds if until is None else until
         if self.progress.round == 0:  # A resumed run has already reported round 0.
             self.evaluate(0)
-            self.report_evaluations(wait=True)
+            self.report_background_evaluations(wait=True)
             self.callbacks.dispatch()
         self.status = self._determine_run_status(rounds)  # A resumed run may already meet a stop condition.
         while self.status == "completed" and self.progress.round < end:
             round = self.progress.round + 1
             self.round_timings = {}
             probe = self.experiment.scenario.probe
-            probe_metrics = {} if probe is None else self.run_probe(round)
+            probe_metrics = {} if probe is None else self.run_bias_variance_probe(round)
             if self.before_round is not None:
                 self.before_round(round)
             self.on_phase("choose", round)
             work = self.call_timed("choose_s", self.choose_participants, round)
             self.on_phase("send", round)
-            sent = self.call_timed("send_s", self.grid.send_work, work)
+            sent = self.call_timed("send_s", self.grid.send_training_tasks, work)
             self.on_phase("collect", round)
             start = perf_counter()
             # The caller trains the clients now, possibly in one batch with those of other runs.
@@ -192,7 +192,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             if self.callbacks.functions:
                 self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
             self.status = self._determine_run_status(rounds)
-        self.report_evaluations(wait=True)  # The background thread may still be evaluating.
+        self.report_background_evaluations(wait=True)  # The background thread may still be evaluating.
         self.callbacks.dispatch()
 
     @property
@@ -203,7 +203,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def restore(self, state: RunState[ProgressT]) -> None:
         """Set the state from which training continues: the initial state, or a state loaded from a checkpoint."""
         self._progress, self.early_stopping = state.progress, state.early_stopping
-        self.restore_strategy(state.progress)
+        self.restore_strategy_state(state.progress)
 
     def _determine_run_status(self, rounds: int) -> str:
         """Return whether the run has "diverged", "stopped" early, or neither ("completed"), and store the reason."""
@@ -225,10 +225,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """Return the training loop's state before round 1."""
 
     @abstractmethod
-    def restore_strategy(self, progress: ProgressT) -> None:
+    def restore_strategy_state(self, progress: ProgressT) -> None:
         """Restore the strategy's own state, such as the global model, from the saved state of the training loop."""
 
-    def run_probe(self, round: int) -> dict[str, float]:
+    def run_bias_variance_probe(self, round: int) -> dict[str, float]:
         """Return metrics of the bias and variance of the next model update. This base implementation returns none."""
         return {}
 
@@ -251,14 +251,18 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         values = {**self.advance_state(round, completed), **probe_metrics}
         if self.custom_metric_definitions:
             values |= self.compute_custom_metrics(
-                self.attach_models(Round(round, outcome.cohort.clients, values), completed)
+                self.add_models_to_metric_input(Round(round, outcome.cohort.clients, values), completed)
             )
-        self.environment.add_to_hash(self.schedule_hash, completed.attendance)
+        self.environment.add_round_to_schedule_hash(self.schedule_hash, completed.attendance)
         self.all_rounds_empty = self.all_rounds_empty and not len(outcome.cohort)
-        self.report_evaluations(wait=False)  # Report the evaluations that have finished before reporting this round.
+        self.report_background_evaluations(
+            wait=False
+        )  # Report the evaluations that have finished before reporting this round.
         scenario, finite = self.experiment.scenario, self.is_model_finite()
         if scenario.stop is not None:
-            self.early_stopping = self.early_stopping.add_round_costs(values).observe_metrics(scenario.stop, values)
+            self.early_stopping = self.early_stopping.add_round_traffic_and_time(values).observe_metrics(
+                scenario.stop, values
+            )
             # If the run stops in this round, the round is evaluated even if no evaluation is due. No round number is
             # passed here, because `stop.worse_than` is checked after the evaluation.
             last = last or self.early_stopping.find_stop_reason(scenario.stop) is not None
@@ -273,14 +277,14 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self.csv.add(round, values, awaits_evaluation=due)
         vectors = {"participants": outcome.cohort.clients}
         if due:
-            vectors |= self.build_client_vectors(round, completed)
+            vectors |= self.build_per_client_metrics(round, completed)
         self.emit(RoundDone(run=self.run_id, round=round, values=values, vectors=vectors))
         for failure in outcome.failures:
-            self.emit(build_failure_notice(self.run_id, round, failure))
+            self.emit(build_client_failure_notice(self.run_id, round, failure))
         if due:
             self.evaluate(round)
             # Wait only if the evaluation could stop the run before the next round.
-            self.report_evaluations(wait=self._can_evaluation_stop_run)
+            self.report_background_evaluations(wait=self._can_evaluation_stop_run)
         # Checked again, because gossip learns only from an evaluation whether its models are finite.
         self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_model_finite()))
         timings = {name: value for name, value in values.items() if name.endswith("_s")}
@@ -304,7 +308,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         thresholds = () if scenario.stop is None else scenario.stop.worse_than or ()
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
-    def attach_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
+    def add_models_to_metric_input(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
         """Add the current models to `round`, the object that user-defined metric functions receive, and return it."""
         return round
 
@@ -318,7 +322,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def advance_state(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
         """Update the training loop's state with a completed round, and return the round's metrics."""
 
-    def build_client_vectors(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
+    def build_per_client_metrics(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
         """Return the metrics that have one value per client. They are reported only in rounds with an evaluation."""
         return {}
 
@@ -330,7 +334,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def evaluate(self, round: int) -> None:
         """Evaluate the model after a round, either immediately or in the background while the next round trains."""
 
-    def report_evaluations(self, *, wait: bool) -> None:
+    def report_background_evaluations(self, *, wait: bool) -> None:
         """Log the metrics of the model evaluations that have finished in a background thread, in round order.
 
         With `wait`, also wait for the evaluations that are still running.
@@ -355,7 +359,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self.csv.add_evaluation(round, values)
         self.emit(Evaluated(run=self.run_id, round=round, values=values, vectors=vectors or {}))
 
-    def cancel_evaluations(self) -> None:
+    def cancel_background_evaluations(self) -> None:
         """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""
         return
 
@@ -363,16 +367,16 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         """Write a checkpoint if the round is a multiple of `checkpoint.every`."""
         every = self.experiment.scenario.checkpoint and self.experiment.scenario.checkpoint.every
         if self.write_checkpoint is not None and every and round % every == 0:
-            self.report_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
+            self.report_background_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
             start = perf_counter()
             self.write_checkpoint()
             self.add_timings({"save_s": perf_counter() - start})
 
     @abstractmethod
-    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the final model as named arrays (for params.npz) and as one flat array (for its hash)."""
 
-    def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
+    def check_client_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """Raise an error if a client failed and the scenario has `on_client_error: fail`."""
         if failures and self.experiment.scenario.on_client_error == "fail":
             raise build_client_error(round, failures)
@@ -412,7 +416,7 @@ AnyRoundLoop = RoundLoop[Any, Any]
 """The type of any training loop, with or without a server."""
 
 
-def build_failure_notice(run: str, round: int, failure: Failure) -> Notice:
+def build_client_failure_notice(run: str, round: int, failure: Failure) -> Notice:
     """Return the log event that reports that a client failed in a round, with one line of its error message."""
     line = _extract_error_line(failure.text) or failure.kind
     return Notice(run=run, round=round, kind=failure.kind, text=line, client=failure.client)

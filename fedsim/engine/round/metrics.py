@@ -22,7 +22,7 @@ from fedsim.core.state import SAVED_AS
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import RoundResult
-from fedsim.server.lora import compute_relative_error
+from fedsim.server.lora import compute_relative_aggregation_error
 
 Arrays = dict[str, npt.NDArray[Any]]
 CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host")
@@ -66,9 +66,9 @@ def compute_round_metrics(
         "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
     }
     if outcome.coefficients is not None:  # Only a rule that is linear in the clients' updates has coefficients.
-        values["objective_tv"] = totals.compute_total_variation(population.weights)
+        values["objective_tv"] = totals.compute_client_weight_tv_distance(population.weights)
     if outcome.lora_error is not None:
-        values["aggregation_error"] = compute_relative_error(outcome.lora_error)
+        values["aggregation_error"] = compute_relative_aggregation_error(outcome.lora_error)
     if clients:
         if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
             values["train_loss"] = statistics["loss"] / clients
@@ -89,12 +89,12 @@ def compute_round_metrics(
     if totals.staleness is not None:
         values["client_updates"] = float(totals.staleness.sum())
     if rule.stores_updates:
-        ages = totals.compute_memory_ages(outcome.cohort.round)
+        ages = totals.compute_stored_update_ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
     if WEIGHT in outcome.diagnostics.vectors:
-        values |= compute_weight_metrics(outcome.diagnostics, population)
+        values |= compute_inverse_probability_errors(outcome.diagnostics, population)
     return values
 
 
@@ -116,7 +116,7 @@ def count_reply_bytes(replies: Iterable[Reply]) -> int:
     return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
 
 
-def compute_weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
+def compute_inverse_probability_errors(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
     """Return the bias and variance of a strategy's estimates of the clients' inverse participation probabilities.
 
     The result is empty if the true probabilities are unknown.
@@ -155,7 +155,7 @@ class InverseProbabilityTotals:
             self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff
         )
 
-    def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
+    def build_per_client_metrics(self, probabilities: Vector | None) -> Arrays:
         """Summarize, for each client, a strategy's estimates of its aggregation weight 1/p_i over the rounds.
 
         The metrics are the mean, the variance, how often the estimate was capped and, if p_i is known, the bias.
@@ -252,12 +252,12 @@ class RunTotals:
             staleness,
         )
 
-    def compute_memory_ages(self, round: int) -> npt.NDArray[np.int64]:
+    def compute_stored_update_ages(self, round: int) -> npt.NDArray[np.int64]:
         """Return the age, in rounds, of each client's stored update. Clients without one are left out."""
         seen = self.last_seen[self.last_seen > 0]
         return round - seen
 
-    def compute_total_variation(self, target: Vector) -> float:
+    def compute_client_weight_tv_distance(self, target: Vector) -> float:
         """Return the total variation distance between the clients' actual and intended weights in the objective.
 
         A distance of 0 means that uneven participation has not biased the objective.
@@ -267,22 +267,22 @@ class RunTotals:
             return 0.0
         return float(0.5 * np.abs(self.effective_weights / total_weight - target).sum())
 
-    def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
+    def build_per_client_metrics(self, rule: Strategy, population: Population, round: int) -> Arrays:
         """Return a run's array-valued metrics, such as each client's effective weight and a staleness histogram."""
         total_weight = self.effective_weights.sum()
         vectors: Arrays = {
             "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights
         }
         if rule.stores_updates:
-            vectors["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
+            vectors["memory_age_histogram"] = np.bincount(self.compute_stored_update_ages(round))
         if self.staleness is not None:
             vectors["staleness_histogram"] = self.staleness
         return vectors | (
-            self.weights.build_client_vectors(population.probabilities) if self.weights is not None else {}
+            self.weights.build_per_client_metrics(population.probabilities) if self.weights is not None else {}
         )
 
 
-def compute_traffic(
+def compute_round_traffic_bytes(
     outcome: RoundResult,
     attendance: RoundAttendance,
     adapters: AdapterLayout | None = None,
@@ -302,7 +302,7 @@ def compute_traffic(
     base_bytes = (
         0
         if adapters is None or unfetched_base_rank is None
-        else adapters.count_base_download_bytes(unfetched_base_rank[attendance.scheduled])
+        else adapters.count_residual_download_bytes(unfetched_base_rank[attendance.scheduled])
     )
     return {"bytes_down": float(len(attendance.scheduled) * down + base_bytes), "bytes_up": float(uploaded)}
 

@@ -20,7 +20,7 @@ from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.loop import CompletedRound, RoundLoop
-from fedsim.engine.round.metrics import RunTotals, compute_round_metrics, compute_traffic
+from fedsim.engine.round.metrics import RunTotals, compute_round_metrics, compute_round_traffic_bytes
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
 from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
@@ -66,15 +66,15 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         # If each of several models is initialized separately, this is the first model's number.
         number = (0,) if getattr(self.experiment.scenario.model, "has_per_node_init", False) else ()
         server = self.strategy.initialize_state(self.experiment.trainer.create_initial_model(*number))
-        _, diagnostics = self.experiment.compute_initial_diagnostics()
+        _, diagnostics = self.experiment.compute_initial_rule_metrics()
         totals = RunTotals.create_initial(self.experiment.population.num_clients, diagnostics)
         return TrainingState(0, server, totals, self.prober.initialize_compared_rules() if self.prober else {})
 
-    def restore_strategy(self, progress: TrainingState) -> None:
+    def restore_strategy_state(self, progress: TrainingState) -> None:
         """Give the strategy the saved global model, and the saved states of its aggregation rule and optimizer."""
         self.strategy.state = progress.server
 
-    def run_probe(self, round: int) -> dict[str, float]:
+    def run_bias_variance_probe(self, round: int) -> dict[str, float]:
         """Measure the bias and variance of the next model update if that is due, and return them as metrics."""
         if self.prober is None or round % self.prober.interval:
             return {}
@@ -95,19 +95,19 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         }
         values = result.to_metrics()
         if isinstance(self.environment, BufferedParticipationSimulator):
-            buffer = self.environment.cursor.move_to(round).cohort
+            buffer = self.environment.cursor.move_to_server_step(round).cohort
             values["probe_delay"] = self.prober.measure_staleness_error(self.grid, server, buffer)
         return values | {"probe_s": perf_counter() - start}
 
-    def measure_running_mean_drift(self, round: int) -> dict[str, float]:
+    def measure_running_mean_rounding_error(self, round: int) -> dict[str, float]:
         """Measure the rounding error in the means that the server updates incrementally, such as FedVARP's.
 
         Each mean is recomputed from the clients' vectors. The result maps a metric name to the largest error.
         """
         drifts: dict[str, float] = {}
-        for name, mean, weights in self.strategy.list_running_means(self.progress.server, round):
+        for name, mean, weights in self.strategy.list_client_state_running_means(self.progress.server, round):
             metric = "memory_drift" if name == DELTA else "control_drift"
-            drift = float(np.linalg.norm(mean - self.grid.recompute_memory_sum(weights, name)))
+            drift = float(np.linalg.norm(mean - self.grid.recompute_stored_update_sum(weights, name)))
             drifts[metric] = max(drift, drifts.get(metric, 0.0))
         return drifts
 
@@ -115,7 +115,9 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         """Return the per-client factors that rescale stored updates to a round's learning rate, or None if unused."""
         strategy = self.strategy
         return (
-            strategy.compute_lr_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
+            strategy.compute_stored_update_lr_scales(self.progress.server, round)
+            if isinstance(strategy, RuleStrategy)
+            else None
         )
 
     def choose_participants(self, round: int) -> RoundWork:
@@ -128,8 +130,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         If a client failed and the scenario has `on_client_error: fail`, raise an error.
         """
         outcome = self.call_timed("step_s", self.strategy.step, round, replies.replies)
-        self.check_failures(round, outcome.failures)
-        return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
+        self.check_client_failures(round, outcome.failures)
+        return CompletedRound(self.environment.compute_round_attendance(round), outcome, replies.host_seconds)
 
     def advance_state(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
         """Update the training state and the run's statistics with a completed round, and return the round's metrics."""
@@ -142,12 +144,12 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         ]
         if scalars:
             self.csv.scalars.add(round, scalars)
-        traffic = compute_traffic(
+        traffic = compute_round_traffic_bytes(
             outcome, attendance, self.experiment.lora_adapters, self.progress.totals.unfetched_base_rank
         )
         totals = self.progress.totals.add_round(outcome, attendance, traffic)
         compared_rule_states = (
-            self.prober.advance_compared_rules(self.progress.compared_rule_states, outcome.cohort)
+            self.prober.advance_compared_rule_states(self.progress.compared_rule_states, outcome.cohort)
             if self.prober
             else {}
         )
@@ -159,15 +161,17 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         if server.in_flight is not None:
             values["model_versions"] = float(len(server.in_flight.versions))
         every = self.experiment.scenario.memory.audit
-        audited = {} if every is None or round % every else self.measure_running_mean_drift(round)
+        audited = {} if every is None or round % every else self.measure_running_mean_rounding_error(round)
         return {**values, **self.compute_round_timings(completed.host_seconds), **audited}
 
-    def attach_models(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
+    def add_models_to_metric_input(self, round: Round, completed: CompletedRound[RoundResult]) -> Round:
         """Add the new global model and its update to the object that user-defined metric functions receive."""
         params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return replace(round, params=params, update=completed.outcome.update)
 
-    def build_client_vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
+    def build_per_client_metrics(
+        self, round: int, completed: CompletedRound[RoundResult]
+    ) -> dict[str, npt.NDArray[Any]]:
         """Return the per-client metrics of a round, such as each client's share of all model updates so far."""
         totals = self.progress.totals
         if totals.staleness is not None:
@@ -177,7 +181,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
             for name, vector in completed.outcome.diagnostics.vectors.items()
             if name not in SUMMED_DIAGNOSTICS
         }
-        return rule_vectors | totals.build_client_vectors(
+        return rule_vectors | totals.build_per_client_metrics(
             self.experiment.scenario.strategy, self.experiment.population, round
         )
 
@@ -185,7 +189,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         """Return whether the global model is free of NaN and infinity."""
         return bool(np.isfinite(self.progress.server.params).all())
 
-    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the final global model as named arrays (for params.npz) and as one flat array (for its hash).
 
         In clustered FL, the arrays hold the mean model, each cluster's model, and the cluster of each client.
@@ -205,7 +209,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         arrays = {**to_state_dict(params), **cluster_tensors, "cluster": cluster_of_client}
         return arrays, np.stack([model for model, _ in models])
 
-    def cancel_evaluations(self) -> None:
+    def cancel_background_evaluations(self) -> None:
         """Discard the background evaluations that are not reported yet, because the run rolls back to a checkpoint."""
         for _, future in self._evaluations:
             future.cancel()  # One that has started continues, and its result is ignored.
@@ -232,9 +236,13 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         can_overlap = (
             self.evaluation_executor is not None and 0 < round < scenario.rounds and not self._can_evaluation_stop_run
         )
-        run = self._host_evaluation.run if self._host_evaluation.should_use_hosts(can_overlap=can_overlap) else None
+        run = (
+            self._host_evaluation.run
+            if self._host_evaluation.should_evaluate_on_hosts(can_overlap=can_overlap)
+            else None
+        )
 
-        if round == 0 and (text := self._personal_evaluation.explain_incomplete_model()):
+        if round == 0 and (text := self._personal_evaluation.explain_missing_private_parameters()):
             self.emit(Notice(run=self.run_id, round=0, kind="evaluation", text=text))
         # The clients' state changes in the next round too, so the nodes evaluate now.
         personal_start, last_rounds = perf_counter(), self.progress.totals.last_seen
@@ -256,13 +264,13 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         if self.evaluation_executor is not None and run is None:
             self._evaluations.append((round, self.evaluation_executor.submit(run_evaluation)))
             return
-        self.report_evaluations(wait=True)  # The background thread uses the same evaluator.
+        self.report_background_evaluations(wait=True)  # The background thread uses the same evaluator.
         future: Future[EvaluationResult] = Future()
         future.set_result(run_evaluation())
         self._evaluations.append((round, future))
-        self.report_evaluations(wait=True)
+        self.report_background_evaluations(wait=True)
 
-    def report_evaluations(self, *, wait: bool) -> None:
+    def report_background_evaluations(self, *, wait: bool) -> None:
         """Log the metrics of the model evaluations that have finished in a background thread, in round order.
 
         With `wait`, also wait for the evaluations that are still running.

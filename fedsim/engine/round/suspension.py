@@ -1,6 +1,6 @@
 """Run a simulation as a generator that pauses while its clients train, so that several runs can train together.
 
-A run yields a `PendingRound` and continues when it is sent the replies. `run_to_end` drives a single run. A study can
+A run yields a `PendingRound` and continues when it is sent the replies. `drive_run_to_completion` drives a single run. A study can
 drive many runs at once, and train all their clients in one batch.
 """
 
@@ -28,7 +28,7 @@ Suspendable = Generator[PendingRound, "CollectedReplies", T]
 """A run, or a part of one, as a generator: it yields pending rounds, receives their replies, and returns a result."""
 
 
-def run_to_end(run: Suspendable[T]) -> T:
+def drive_run_to_completion(run: Suspendable[T]) -> T:
     """Drive one training run to its end, and return the run's result.
 
     The run is a generator that pauses in each round. This function collects the clients' replies and sends them in.

@@ -73,13 +73,13 @@ def estimate_training_seconds(experiment: Experiment) -> float:
     share = np.full(data.num_clients, 0.5) if probabilities is None else probabilities  # If p_i is unknown, assume 0.5.
     if scenario.buffered_server is not None:
         share = np.full(data.num_clients, (scenario.buffered_server.buffer or 1) / data.num_clients)
-    examples = experiment.trainer.predict_client_costs(np.arange(data.num_clients)).astype(float)
+    examples = experiment.trainer.predict_examples_per_client(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.examples_per_step))
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else CORE_FLOPS
     seconds_per_client = (
         steps * UNBATCHED_STEP_OVERHEAD_S.get(experiment.trainer.kernel_choice.kernel, BATCHED_STEP_OVERHEAD_S)
         # One forward pass, and a backward pass that costs about twice as much.
-        + examples * 3 * experiment.trainer.example_flops / speed
+        + examples * 3 * experiment.trainer.flops_per_example / speed
     )
     app_overhead_s = 0.0 if scenario.client.app is None else CLIENT_APP_OVERHEAD_S
     return float(scenario.rounds * (share * (seconds_per_client + app_overhead_s)).sum())

@@ -24,25 +24,25 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.config.inputs import FOLDER_SUFFIX, HashedInput, resolve_local_path, resolve_path
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.inputs import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.checkpoint.storage import hash_file, list_checkpoints
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, RunMetadata
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import dump, find_parent_container, load
-from fedsim.system.files import atomic_folder, atomic_write, check_path, reporting_disk_errors
+from fedsim.system.files import atomic_write, check_path, create_folder_atomically, reporting_disk_errors
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
 ARCHIVE_FILE, INPUT_INDEX_FILE, INPUTS_FOLDER = "run.zip", "inputs.json", "inputs"
 RUN_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, SCALARS)
 
 
-def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInput]) -> None:
+def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInputFile]) -> None:
     """Upload a run's scenario, metadata and metrics to a remote checkpoint, with any input files not yet uploaded."""
     inputs_url = checkpoint.parent.parent / INPUTS_FOLDER
-    inputs = [input_file for input_file in inputs if input_file.is_copied]
-    stored = set(inputs_url.list_names("file")) if inputs else set()
+    inputs = [input_file for input_file in inputs if input_file.is_copied_to_other_machines]
+    stored = set(inputs_url.list_entry_names("file")) if inputs else set()
     for input_file in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
         if (
@@ -103,7 +103,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     if metadata["scenario"]["checkpoint"]["path"].rstrip("/") != run.parent.url:  # The checkpoints were copied.
         metadata["scenario"]["checkpoint"]["path"] = run.parent.url
         overrides.append(("checkpoint.path", run.parent.url))
-    with atomic_folder(folder) as staging:
+    with create_folder_atomically(folder) as staging:
         for name, content in (files | {METADATA_FILE: json.dumps(metadata, indent=1).encode()}).items():
             (staging / name).write_bytes(content)
         if any(_hash_file_if_readable(path) != digest for path, digest in index["files"].items()):
@@ -114,7 +114,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
             overrides += _build_input_path_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
     try:
         if overrides:
-            with accepting_stored_input():
+            with loading_saved_scenario():
                 atomic_write(folder / SCENARIO_FILE, dump(load(folder / SCENARIO_FILE, overrides)).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)
@@ -123,7 +123,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
 
 
 def _find_remote_run_url(location: CheckpointURL) -> CheckpointURL:
-    names = location.list_names()
+    names = location.list_entry_names()
     if any(name.startswith("round-") for name in names):
         return location
     if location.name.startswith("round-"):

@@ -27,7 +27,7 @@ CLUSTER_RAM = "cluster ram"
 
 
 @dataclass(frozen=True)
-class ClientStateEstimate:
+class ClientStateSizeEstimate:
     """An estimate of the RAM or disk space that the clients' state, such as their stored updates, will need.
 
     Attributes
@@ -69,7 +69,7 @@ def format_bytes(count: float) -> str:
     return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:,.1f} MB"
 
 
-def estimate_client_state(experiment: Experiment, folder: Path) -> ClientStateEstimate | None:
+def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientStateSizeEstimate | None:
     """Estimate the memory or disk space for the state that a run's clients keep between rounds.
 
     Only the clients that will take part are counted. Return None if clients keep no state.
@@ -79,17 +79,17 @@ def estimate_client_state(experiment: Experiment, folder: Path) -> ClientStateEs
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
         label, tier, bytes_per_client = "client models", "ram", 3 * 4 * experiment.trainer.layout.total_size
-    elif experiment.stored_vector_names or experiment.personal_state_size:
+    elif experiment.client_stored_vector_names or experiment.personal_state_size:
         label, tier = "client memories", scenario.memory.tier
         bytes_per_client = count_row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(
-            experiment.stored_vector_names
+            experiment.client_stored_vector_names
         )
         bytes_per_client += count_row_bytes(experiment.personal_state_size, "float32")
         offline = scenario.personal is not None and scenario.personal.trains_offline
         offline = offline or any(hooks.trains_offline for hooks in experiment.client_hooks)
         if experiment.population.probabilities is not None and not offline:
             ever_seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
-        elif (server := scenario.buffered_server) is not None and server.is_simulated:
+        elif (server := scenario.buffered_server) is not None and server.has_simulated_arrivals:
             ever_seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
     else:
         return None
@@ -102,12 +102,12 @@ def estimate_client_state(experiment: Experiment, folder: Path) -> ClientStateEs
     else:
         free = read_free_ram()
     by_node = np.bincount(np.arange(count) % experiment.num_nodes, ever_seen, experiment.num_nodes)
-    return ClientStateEstimate(
+    return ClientStateSizeEstimate(
         min(count, int(np.ceil(ever_seen.sum()))), bytes_per_client, tier, free, label, tuple(by_node.tolist())
     )
 
 
-def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateEstimate | None) -> dict[int, int]:
+def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeEstimate | None) -> dict[int, int]:
     """Estimate the bytes of RAM that a single-process run needs for its data and for its other objects.
 
     The result is keyed by the `id` of the object that holds the memory, so that data shared by runs counts once.
@@ -121,14 +121,14 @@ def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateEstim
     return {id(experiment): run_bytes, id(data): getattr(data, "nbytes", 0)}  # Custom data may lack `nbytes`.
 
 
-def check_local_capacity(experiment: Experiment, folder: Path) -> ClientStateEstimate | None:
+def check_local_memory_capacity(experiment: Experiment, folder: Path) -> ClientStateSizeEstimate | None:
     """Check that the clients' state fits in this machine's RAM or on its disk, and return the estimated size.
 
     Raises
     ------
     CapacityError : it does not fit. The message has the sizes and the settings that reduce them.
     """
-    estimate = estimate_client_state(experiment, folder)
+    estimate = estimate_client_state_size(experiment, folder)
     if (
         estimate is not None
         and estimate.free_bytes is not None
@@ -141,8 +141,8 @@ def check_local_capacity(experiment: Experiment, folder: Path) -> ClientStateEst
     return estimate
 
 
-def check_cluster_capacity(
-    experiment: Experiment, estimate: ClientStateEstimate, machines: Iterable[ClusterMachine]
+def check_cluster_ram_capacity(
+    experiment: Experiment, estimate: ClientStateSizeEstimate, machines: Iterable[ClusterMachine]
 ) -> None:
     """Check that each machine of a cluster has enough RAM for the state of the clients that train on it.
 
@@ -160,8 +160,8 @@ def check_cluster_capacity(
             )
 
 
-def _suggest_memory_savings(experiment: Experiment, estimate: ClientStateEstimate) -> str:
-    if not experiment.stored_vector_names:
+def _suggest_memory_savings(experiment: Experiment, estimate: ClientStateSizeEstimate) -> str:
+    if not experiment.client_stored_vector_names:
         on_disk = "`memory: {tier: disk}`, " if experiment.personal_state_size and estimate.tier != "disk" else ""
         return f"{on_disk}a smaller model"
     return ("" if estimate.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

@@ -22,9 +22,9 @@ from fedsim.engine.run.folder import (
     SCENARIO_FILE,
     SUMMARY_FILE,
 )
-from fedsim.metrics.event_json import from_json
+from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.spool import SPOOL_FILE, read_header
+from fedsim.metrics.spool import SPOOL_FILE, parse_spool_file_header
 from fedsim.metrics.summary import is_summary_modified, read_summary
 
 CHECKSUMS_KEY = "files"
@@ -99,9 +99,9 @@ def _find_invalid_event_lines(path: Path) -> Iterator[str]:
         return
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):
         # An unterminated last line means that the process died while writing it.
-        if not line.endswith(b"\n") or (number == 1 and read_header(line, path)):
+        if not line.endswith(b"\n") or (number == 1 and parse_spool_file_header(line, path)):
             continue
         try:
-            from_json(line)
+            event_from_json(line)
         except ValueError as error:
             yield f"{path.name}: line {number} is not a valid event ({error})"

@@ -78,7 +78,7 @@ def write_client_models(
     def list_chunks() -> Iterator[Records]:
         for params, clients, ids in groups:
             for first in range(0, len(clients), chunk):
-                tensors = trainer.decode_tensors(fetch(params, clients[first : first + chunk]), names)
+                tensors = trainer.split_into_named_tensors(fetch(params, clients[first : first + chunk]), names)
                 yield _to_structured_array({CLIENT_ID_FIELD: ids[first : first + chunk], **tensors})
 
     def write(file: BinaryIO) -> None:

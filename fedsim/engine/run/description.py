@@ -19,7 +19,7 @@ from fedsim.scenario.messages import escape_control_characters
 from fedsim.system.versions import read_versions
 
 
-def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
+def find_software_versions(scenario: Scenario | None = None) -> dict[str, str]:
     """Return the versions of the software that can change a run's results, including the libraries of its model."""
     model = None if scenario is None else scenario.model
     libraries = ["transformers", "tokenizers"] if isinstance(model, HuggingFace) else []
@@ -30,7 +30,7 @@ def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
 def format_scenario_header(experiment: Experiment, hash: str) -> str:
     """Return the comment lines at the top of the run's scenario.yaml: its hash, software versions and input files."""
     lines = [f"# scenario_hash: {hash}"]
-    lines += [f"# {name}: {version}" for name, version in find_versions(experiment.scenario).items()]
+    lines += [f"# {name}: {version}" for name, version in find_software_versions(experiment.scenario).items()]
     lines += [
         f"# input {escape_control_characters(str(input_file))}: sha256 {input_file.sha256}"
         for input_file in experiment.inputs
@@ -38,7 +38,9 @@ def format_scenario_header(experiment: Experiment, hash: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def build_start_event(experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str) -> RunStarted:
+def build_run_started_event(
+    experiment: Experiment, run: str, hash: str, folder: Path, store: str, text: str
+) -> RunStarted:
     """Build the event that announces the start of a run to the metrics database and other listeners.
 
     `text` is the run's scenario as YAML.
@@ -53,7 +55,7 @@ def build_start_event(experiment: Experiment, run: str, hash: str, folder: Path,
         rounds=scenario.rounds,
         scenario=text,
         scenario_hash=hash,
-        versions=find_versions(scenario),
+        versions=find_software_versions(scenario),
         folder=os.path.abspath(folder),
         store=store,
     )
@@ -62,7 +64,7 @@ def build_start_event(experiment: Experiment, run: str, hash: str, folder: Path,
 def describe_machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
     """Return the software versions, processor settings and training device, which can all affect a run's results."""
     settings = {name: str(value) for name, value in numerics.set_reproducible_numerics().items()}
-    return {**find_versions(scenario), **settings, "device": device}
+    return {**find_software_versions(scenario), **settings, "device": device}
 
 
 def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:
@@ -85,7 +87,7 @@ def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -
 _ABSENCES = {"num_late": "missed the deadline", "num_crashed": "failed", "num_lost": "lost their message in transit"}
 
 
-def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str | None:
+def explain_run_without_participants(rows: Path, scenario: Scenario, num_clients: int) -> str | None:
     """Return a warning with the likely cause if no client took part in any round of a run. Otherwise return None."""
     rounds = 0
     absent = dict.fromkeys(_ABSENCES, 0.0)

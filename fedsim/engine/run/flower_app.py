@@ -17,7 +17,7 @@ from fedsim.backends.flower.app_participation import AppParticipation, ObservedR
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
-from fedsim.core.flower_project import read_project
+from fedsim.core.flower_project import read_flower_project
 from fedsim.engine.run.description import summarize_timing
 from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, SUMMARY_FILE, RunFolder, create_run_folder
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
@@ -127,7 +127,7 @@ def collect_evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
     return metrics | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
 
 
-def record_app(
+def run_and_record_flower_app(
     app: FlowerApp,
     num_nodes: int,
     participation: str,
@@ -155,7 +155,7 @@ def record_app(
     try:
         sources = {
             name: sha256(path.read_bytes()).hexdigest()
-            for name, path in read_project(app.folder).list_source_files().items()
+            for name, path in read_flower_project(app.folder).list_source_files().items()
         }
     except ValueError as error:
         raise ScenarioError(str(error)) from error

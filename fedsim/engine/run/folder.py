@@ -17,8 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.core.config.inputs import HashedInput, describe_input_changes, rehash_inputs, resolve_path
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.inputs import HashedInputFile, describe_input_changes, rehash_input_files, resolve_path
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
@@ -29,7 +29,7 @@ from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
-from fedsim.scenario.hashing import list_compatible_hashes
+from fedsim.scenario.hashing import list_current_and_legacy_hashes
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.scenario.raw import Overrides
 from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
@@ -150,7 +150,7 @@ def _acquire_lock(path: Path) -> int:
     return file
 
 
-def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
+def wait_for_folder_locks(locks: Iterable[Path], patience_s: float) -> None:
     """Wait until other processes have finished writing to some run folders, for at most `patience_s` seconds.
 
     `locks` are the lock files of these folders.
@@ -235,7 +235,7 @@ class PreviousRun:
     scenario: Scenario
     scenario_hash: str
     planned_rounds: int
-    inputs: tuple[HashedInput, ...] = ()
+    inputs: tuple[HashedInputFile, ...] = ()
     unhashed_inputs: tuple[str, ...] = ()
     """The input files whose content is unknown, because release 0.1 did not hash them."""
     bug_fix_warnings: tuple[str, ...] = ()
@@ -245,7 +245,7 @@ class PreviousRun:
     frozen_weights: FrozenWeightsHash | None = None
     """The hash of the model's frozen weights when the run began."""
 
-    def with_rounds(self, rounds: int) -> Scenario:
+    def extend_scenario_to_rounds(self, rounds: int) -> Scenario:
         """Return the run's scenario extended to `rounds` rounds. Raise ScenarioError if that would remove rounds."""
         if rounds < self.scenario.rounds:
             raise ScenarioError(
@@ -253,7 +253,7 @@ class PreviousRun:
             )
         return replace(self.scenario, rounds=rounds)
 
-    def expects_checkpoint(self, folder: Path) -> bool:
+    def should_have_checkpoint(self, folder: Path) -> bool:
         """Return whether the run has completed enough rounds, according to rounds.csv, to have written a checkpoint."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         rows = folder / ROUNDS_FILE
@@ -269,7 +269,7 @@ class PreviousRun:
         return self.planned_rounds if was_last else None
 
 
-def build_input_entry(file: HashedInput) -> dict[str, Any]:
+def build_input_file_entry(file: HashedInputFile) -> dict[str, Any]:
     """Return the summary.json entry for a run's input file: the scenario key that names it, its path and its hash."""
     role = {"what": file.role} if file.role else {}
     return {"key": ".".join(file.key), **role, "path": file.path, "sha256": file.sha256}
@@ -301,7 +301,7 @@ def write_run_metadata(
     run: str,
     scenario: Scenario,
     hash: str,
-    inputs: Sequence[HashedInput],
+    inputs: Sequence[HashedInputFile],
     home: Path | None = None,
     frozen: FrozenWeightsHash | None = None,
     kernel: str | None = None,
@@ -318,7 +318,7 @@ def write_run_metadata(
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
-        "began": outputs.StartFolders.read(folder, home),
+        "began": outputs.FoldersAtRunStart.read(folder, home),
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
@@ -346,7 +346,7 @@ class RunMetadata:
 
     run: str
     scenario: Mapping[str, Any]
-    inputs: tuple[HashedInput, ...] | None
+    inputs: tuple[HashedInputFile, ...] | None
     scenario_hash: str | None
     first_format: int = RUN_FORMAT.version
     folder: str | None = None
@@ -380,11 +380,11 @@ class RunMetadata:
             metadata.get("cpu_kernel"),
         )
 
-    def describe_later_bug_fixes(self, scenario: Scenario) -> list[str]:
+    def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""
         return describe_numerical_fixes(scenario, self.first_format)
 
-    def apply_original_defaults(self, scenario: Scenario) -> Scenario:
+    def apply_original_release_defaults(self, scenario: Scenario) -> Scenario:
         """Return the scenario with the default values of the fedsim release that started this run.
 
         Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
@@ -393,14 +393,14 @@ class RunMetadata:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
 
-    def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInput]) -> None:
+    def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
         """Raise InputsChangedError if the content of an input file differs from the recorded hash."""
         lines = describe_input_changes(self.inputs or (), now)
         if lines:
             text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
 
-    def update_input_paths(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> Mapping[str, Any]:
+    def update_input_paths(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> Mapping[str, Any]:
         """Return the run's original scenario with the current paths of its input files, which may have been moved."""
         # A deep copy, because nested keys are overwritten.
         moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
@@ -416,12 +416,14 @@ class RunMetadata:
         return {**moved, "folder": scenario.folder}
 
 
-def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInput:
+def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInputFile:
     signature = entry["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
     key = tuple(str(name) for name in entry["key"])
     path, digest = str(entry["path"]), str(entry["sha256"])
-    return HashedInput(key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None)
+    return HashedInputFile(
+        key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None
+    )
 
 
 def read_previous_run(folder: Path) -> PreviousRun:
@@ -451,12 +453,12 @@ def read_previous_run(folder: Path) -> PreviousRun:
             raise
         now, inputs, metadata = moved
     metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
-    now = metadata.apply_original_defaults(now)
+    now = metadata.apply_original_release_defaults(now)
     try:
         scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
-        with accepting_stored_input():
+        with loading_saved_scenario():
             before = from_dict(metadata.update_input_paths(now, inputs), folder=scenario_folder)
-        before = metadata.apply_original_defaults(before)
+        before = metadata.apply_original_release_defaults(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
@@ -465,7 +467,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
         text = "only more rounds may be added to a run; undo the change, or start a new run with `fedsim run`"
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
-    current, *earlier = list_compatible_hashes(now, inputs)
+    current, *earlier = list_current_and_legacy_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
     stored = metadata.scenario_hash or earlier[-1]
     return PreviousRun(
@@ -475,7 +477,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
         before.rounds,
         inputs,
         unhashed_inputs=tuple(map(str, inputs)) if metadata.inputs is None else (),
-        bug_fix_warnings=tuple(metadata.describe_later_bug_fixes(now)),
+        bug_fix_warnings=tuple(metadata.describe_bug_fixes_since_run(now)),
         began_in_old_format=metadata.first_format < RUN_FORMAT.version,
         frozen_weights=metadata.frozen,
     )
@@ -483,15 +485,15 @@ def read_previous_run(folder: Path) -> PreviousRun:
 
 def _load_scenario_and_hash_inputs(
     path: Path, metadata: RunMetadata, overrides: Overrides = ()
-) -> tuple[Scenario, tuple[HashedInput, ...]]:
-    with accepting_stored_input():
+) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
+    with loading_saved_scenario():
         scenario = load(path, overrides)
     return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 
 def _load_moved_run(
     folder: Path, metadata: RunMetadata
-) -> tuple[Scenario, tuple[HashedInput, ...], RunMetadata] | None:
+) -> tuple[Scenario, tuple[HashedInputFile, ...], RunMetadata] | None:
     """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(metadata.scenario["folder"])
     for candidate in _guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
@@ -539,7 +541,7 @@ def _check_input_files_unchanged(folder: Path, metadata: RunMetadata) -> None:
     This is called when the scenario of a resumed run fails to load, to report the likely cause.
     """
     try:
-        inputs = rehash_inputs(metadata.inputs or ())
+        inputs = rehash_input_files(metadata.inputs or ())
     except ScenarioError:  # The file is missing, and the original error says so.
         return
     metadata.reject_changed_inputs(folder, inputs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fedsim.backends.gpus import GpuPlacement, MachineResources, count_fitting_hosts, place_hosts
+from fedsim.backends.gpus import GpuPlacement, MachineResources, count_hosts_that_fit_gpus, place_hosts_on_gpus
 from fedsim.backends.grid import NoticeCallback
 from fedsim.clients import gpu
 from fedsim.core import CapacityError
@@ -18,7 +18,7 @@ SUGGEST_GPU_ABOVE_S = 120.0
 """fedsim suggests using a GPU when it predicts at least this many seconds of training on one CPU core."""
 
 
-def require_device(engine: Engine) -> None:
+def require_cuda_if_requested(engine: Engine) -> None:
     """Raise CapacityError if the scenario asks to train on this machine's GPU, but CUDA is not usable."""
     on_cluster = isinstance(engine, AutoEngine | RayEngine) and engine.address not in (None, "local")
     if get_requested_device(engine) == "cuda" and not on_cluster:
@@ -48,7 +48,9 @@ def place_hosts_on_local_gpus(engine: MultiprocessEngine | RayEngine, nodes: int
     """
     machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
-    placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0)
+    placement = place_hosts_on_gpus(
+        [machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, RayEngine) else 0.0
+    )
     _check_hosts_fit_on_gpus(placement, [machine])
     return placement
 
@@ -62,7 +64,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
     ------
     CapacityError : the hosts do not fit.
     """
-    from fedsim.backends.ray.cluster import count_hosts
+    from fedsim.backends.ray.cluster import choose_number_of_hosts
 
     local = engine.address == "local"
     if not any(machine.get("GPU") for machine in _list_live_ray_machines()):
@@ -73,7 +75,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
         max_hosts, gpus_per_host = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
-        count_hosts(
+        choose_number_of_hosts(
             "auto",
             max_hosts,
             gpus_per_host,
@@ -82,7 +84,7 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, notice: NoticeCallbac
             notice=notice,
         )
     machines = _list_live_ray_machines()
-    placement = place_hosts(
+    placement = place_hosts_on_gpus(
         machines,
         nodes,
         hosts,
@@ -109,7 +111,7 @@ def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: NoticeCallback
 
 
 def _check_hosts_fit_on_gpus(placement: GpuPlacement, machines: list[MachineResources]) -> None:
-    if count_fitting_hosts(machines, placement.reserved_gpus) < placement.hosts:
+    if count_hosts_that_fit_gpus(machines, placement.reserved_gpus) < placement.hosts:
         gpus = sum(machine.get("GPU", 0) for machine in machines)
         raise CapacityError(
             f"engine.gpus_per_host: {placement.hosts} hosts with {placement.reserved_gpus:g} GPUs each do not fit on "

@@ -15,7 +15,7 @@ from fedsim.engine.run.folder import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.models.pretrained.export import can_export_as_adapter, write_adapter, write_merged_model
-from fedsim.system.files import atomic_folder
+from fedsim.system.files import create_folder_atomically
 
 
 def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: Path) -> None:
@@ -47,11 +47,11 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
         and not have_buffers_changed
         and can_export_as_adapter(config, trainer.module)
     ):
-        with atomic_folder(folder / ADAPTER_FOLDER) as staging:
+        with create_folder_atomically(folder / ADAPTER_FOLDER) as staging:
             write_adapter(config, trainer.module, arrays, staging)
         return
     labels = getattr(experiment.data, "values", None)
-    with atomic_folder(folder / MERGED_MODEL_FOLDER) as staging:
+    with create_folder_atomically(folder / MERGED_MODEL_FOLDER) as staging:
         write_merged_model(
             config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], staging
         )

@@ -18,15 +18,15 @@ from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import choose_engine
 from fedsim.engine.run.capacity import (
     CLUSTER_RAM,
-    check_cluster_capacity,
-    check_local_capacity,
+    check_cluster_ram_capacity,
+    check_local_memory_capacity,
     estimate_memory_footprint,
 )
 from fedsim.engine.run.gpu_hosts import (
     place_hosts_on_local_gpus,
     place_hosts_on_ray_gpus,
     report_idle_gpus,
-    require_device,
+    require_cuda_if_requested,
     suggest_gpu,
 )
 from fedsim.participation.simulator import ParticipationSimulator
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 
 @contextmanager
-def open_grid(
+def open_training_backend(
     experiment: Experiment,
     folder: Path,
     ray: RaySession | None = None,
@@ -65,9 +65,9 @@ def open_grid(
     flower : the grid of the Flower app that contains this run.
     fork_server : a fork server for host processes that is already running.
     """
-    require_device(experiment.scenario.engine)
+    require_cuda_if_requested(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_notice)
-    state_estimate = check_local_capacity(experiment, folder)
+    state_estimate = check_local_memory_capacity(experiment, folder)
     engine, reason = experiment.scenario.engine, ""
     if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
@@ -77,7 +77,7 @@ def open_grid(
             from fedsim.backends.ray.grid import RayGrid
 
             assert isinstance(grid, RayGrid)
-            check_cluster_capacity(experiment, state_estimate, grid.hosts.list_machines())
+            check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
         grid.choice_reason, grid.predicted_memory = reason, estimate_memory_footprint(experiment, state_estimate)
         yield grid
 
@@ -92,7 +92,9 @@ def _open_engine_backend(
     fork_server: ForkServer | None,
 ) -> AbstractContextManager[NodeGrid]:
     memory_folder = None
-    if (experiment.stored_vector_names or experiment.personal_state_size) and experiment.scenario.memory.tier == "disk":
+    if (
+        experiment.client_stored_vector_names or experiment.personal_state_size
+    ) and experiment.scenario.memory.tier == "disk":
         memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
     if isinstance(engine, SerialEngine):
@@ -142,13 +144,13 @@ def _open_multiprocess_backend(
         grid = ProcessGrid(
             plan,
             experiment.data,
-            experiment.estimate_node_costs(),
+            experiment.estimate_node_training_costs(),
             hosts,
             parent,
-            cost=experiment.trainer.predict_client_costs if experiment.can_train_on_any_host else None,
+            cost=experiment.trainer.predict_examples_per_client if experiment.can_train_on_any_host else None,
             notice=notice,
             stateful=experiment.has_client_state or plan.gossip is not None,
-            predict=experiment.estimate_task_cost,
+            predict=experiment.estimate_training_task_cost,
         )
         grid.device = plan.device
         with closing(grid):
@@ -176,14 +178,14 @@ def _open_ray_backend(
             engine, nodes
         ).hosts  # This also rejects hosts that do not fit, before Ray starts.
     with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
-        from fedsim.backends.ray.cluster import count_hosts
+        from fedsim.backends.ray.cluster import choose_number_of_hosts
         from fedsim.backends.ray.grid import RayGrid
 
         placement = place_hosts_on_ray_gpus(engine, nodes, notice) if on_gpu else None
         plan = experiment.build_host_plan("cpu" if placement is None else "cuda", memory_folder)
         timeout_s = engine.capacity_timeout_s
         if placement is None:
-            hosts = count_hosts(
+            hosts = choose_number_of_hosts(
                 requested_hosts,
                 nodes,
                 0.0,
@@ -198,7 +200,7 @@ def _open_ray_backend(
         grid = RayGrid(
             plan,
             experiment.data,
-            experiment.estimate_node_costs(),
+            experiment.estimate_node_training_costs(),
             hosts,
             gpus_per_host=0.0 if placement is None else placement.reserved_gpus,
             resources=engine.resources,
@@ -206,7 +208,7 @@ def _open_ray_backend(
             capacity_s=timeout_s,
             notice=notice,
             stateful=experiment.has_client_state or plan.gossip is not None,
-            predict=experiment.estimate_task_cost,
+            predict=experiment.estimate_training_task_cost,
         )
         grid.device = plan.device
         with closing(grid):
@@ -235,19 +237,19 @@ def create_training_loop(
         experiment=experiment,
         environment=environment,
         strategy=strategy,
-        prober=experiment.create_prober(),
+        prober=experiment.create_bias_variance_probe(),
         evaluation_executor=overlap,
-        **{**common, "grid": wrap_grid_for_round_blocks(experiment, strategy, common["grid"])},
+        **{**common, "grid": wrap_in_multi_round_backend(experiment, strategy, common["grid"])},
     )
 
 
-def wrap_grid_for_round_blocks(experiment: Experiment, strategy: ServerStrategy, grid: NodeGrid) -> NodeGrid:
+def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy, grid: NodeGrid) -> NodeGrid:
     """Wrap the back end `grid` so that one worker runs many consecutive rounds without waiting for the server.
 
     This speeds up runs in which only one client trains per round. `grid` is returned unchanged for other runs, and if
     the clients keep state or the strategy is a plugin.
     """
-    from fedsim.backends.hosted_grid import HostedGrid
+    from fedsim.backends.hosted_grid import WorkerPoolGrid
 
     scenario = experiment.scenario
     is_sequential = (
@@ -255,10 +257,10 @@ def wrap_grid_for_round_blocks(experiment: Experiment, strategy: ServerStrategy,
         and not experiment.has_client_state
         and not isinstance(scenario.strategy, PluginConfig)
     )
-    if not is_sequential or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
+    if not is_sequential or not isinstance(grid, WorkerPoolGrid) or not isinstance(strategy, RuleStrategy):
         return grid
-    from fedsim.server.round_blocks import RoundBlockGrid
+    from fedsim.server.round_blocks import MultiRoundBackend
 
-    block_grid = RoundBlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    block_grid = MultiRoundBackend(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     block_grid.device = grid.device
     return block_grid

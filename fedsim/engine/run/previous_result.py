@@ -26,7 +26,7 @@ from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.summary import is_summary_modified, read_summary, write_summary
 from fedsim.store.database import Store
 from fedsim.store.missing_rounds import find_missing_rounds
-from fedsim.system.files import atomic_folder, atomic_write
+from fedsim.system.files import atomic_write, create_folder_atomically
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class PreviousResult:
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
             if "folder" not in summary and has_rounds_csv_changed(folder, summary):
                 return None
-            with atomic_folder(kept) as staging:
+            with create_folder_atomically(kept) as staging:
                 for name in (*BACKED_UP_FILES, SUMMARY_FILE):
                     if (folder / name).is_file():
                         shutil.copyfile(folder / name, staging / name)
@@ -112,7 +112,7 @@ def remove_backup(folder: Path) -> None:
     shutil.rmtree(folder / BACKUP_FOLDER, ignore_errors=True)
 
 
-def format_lost_rounds_warning(store: str | Path, count: int) -> str:
+def format_database_gap_warning(store: str | Path, count: int) -> str:
     """Return the warning for a database that has lost some rounds of a run."""
     return (
         f"the database {store} had lost {count} rounds (removed, damaged or replaced?); they were restored from "
@@ -140,5 +140,5 @@ def resend_rounds_to_database(
         )
     else:
         if not rewrite_all:
-            log.warning("%s", format_lost_rounds_warning(store, len(missing)))
+            log.warning("%s", format_database_gap_warning(store, len(missing)))
     return len(missing)

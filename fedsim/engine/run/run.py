@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.inputs import HashedInput, resolve_path
-from fedsim.core.config.stored_input import accepting_stored_input
+from fedsim.core.config.inputs import HashedInputFile, resolve_path
+from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
@@ -33,12 +33,12 @@ from fedsim.engine.run.folder import (
     reopen_run_folder,
 )
 from fedsim.engine.run.frozen_weights import check_frozen_weights
-from fedsim.engine.run.gpu_hosts import require_device
+from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.plugin_files import save_plugin_traceback
 from fedsim.engine.run.previous_result import FINISHED_STATUSES, remove_backup, resend_rounds_to_database
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.outputs import locate_summary_store, resolve_run_store
+from fedsim.metrics.outputs import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
@@ -165,7 +165,7 @@ def execute_run(
     sinks: Sequence[Sink] = (),
     signals: StopSignals | None = None,
     data: ClientData | None = None,
-    inputs: Sequence[HashedInput] | None = None,
+    inputs: Sequence[HashedInputFile] | None = None,
     ray: RaySession | None = None,
     flower: Grid | None = None,
     fork_server: ForkServer | None = None,
@@ -216,12 +216,12 @@ def open_new_run(
     out: str | Path | None = None,
     overwrite: bool = False,
     data: ClientData | None = None,
-    inputs: Sequence[HashedInput] | None = None,
+    inputs: Sequence[HashedInputFile] | None = None,
     signals: StopSignals | None = None,
     **options: Any,
 ) -> Iterator[RunSession]:
     """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
-    require_device(scenario.engine)
+    require_cuda_if_requested(scenario.engine)
     experiment = build_experiment(scenario, data, inputs)
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
@@ -306,18 +306,20 @@ def open_existing_run(
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         previous = read_previous_run(folder.path)
         reject_changed_overrides(folder.path, previous.scenario, repeated_overrides)
-        scenario = previous.scenario if rounds is None else previous.with_rounds(rounds)
+        scenario = previous.scenario if rounds is None else previous.extend_scenario_to_rounds(rounds)
         summary = read_summary(folder.path)
         finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
-            store = locate_summary_store(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
+            store = locate_database_from_summary(folder.path, summary) or resolve_run_database_address(
+                folder.path, scenario.metrics.store
+            )
             if summary.get("store") and options.get("destination") is None:
                 resend_rounds_to_database(store, *_rebuild_run_events(previous, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), store, summary)
             return
-        require_device(scenario.engine)
-        with accepting_stored_input(
+        require_cuda_if_requested(scenario.engine)
+        with loading_saved_scenario(
             old_release=previous.began_in_old_format
         ):  # The caller's `data` has today's reading of the files.
             experiment = build_experiment(scenario, None if previous.began_in_old_format else data, previous.inputs)
@@ -355,7 +357,11 @@ def open_existing_run(
                 f"{folder.path}: cannot resume, because {ROUNDS_FILE} holds only {recorded_rounds} complete rounds and "
                 "every checkpoint is from a later round; restore the file, or start again with `fedsim run --overwrite`"
             )
-        if session.restored_checkpoint is None and first_unusable is None and previous.expects_checkpoint(folder.path):
+        if (
+            session.restored_checkpoint is None
+            and first_unusable is None
+            and previous.should_have_checkpoint(folder.path)
+        ):
             raise NoCheckpointError(
                 f"{folder.path}: the run's checkpoints are missing; start again with `fedsim run --overwrite`"
             )

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 import numpy.typing as npt
 
 from fedsim.backends.grid import HostLostError
-from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.clients import gpu, numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
-from fedsim.core.config.inputs import describe_input_changes, rehash_inputs
+from fedsim.core.config.inputs import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
@@ -33,15 +33,15 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_phase_callback
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.round.suspension import Suspendable, run_to_end
+from fedsim.engine.round.suspension import Suspendable, drive_run_to_completion
 from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
 from fedsim.engine.run.description import (
-    build_start_event,
+    build_run_started_event,
     describe_machine,
-    explain_empty_run,
-    find_versions,
+    explain_run_without_participants,
+    find_software_versions,
     format_scenario_header,
     summarize_timing,
 )
@@ -52,22 +52,22 @@ from fedsim.engine.run.folder import (
     SCENARIO_FILE,
     SUMMARY_FILE,
     RunFolder,
-    build_input_entry,
+    build_input_file_entry,
     hash_params,
     write_run_metadata,
 )
 from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.model_files import write_model_files
-from fedsim.engine.run.open_backend import create_training_loop, open_grid
+from fedsim.engine.run.open_backend import create_training_loop, open_training_backend
 from fedsim.engine.run.plugin_files import copy_plugin_sources
 from fedsim.engine.run.previous_result import (
     PreviousResult,
-    format_lost_rounds_warning,
+    format_database_gap_warning,
     remove_backup,
     resend_rounds_to_database,
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
-from fedsim.metrics.outputs import resolve_run_store
+from fedsim.metrics.outputs import resolve_run_database_address
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.registry import find_metric
 from fedsim.metrics.rounds_csv import RoundsCsv
@@ -75,8 +75,8 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.plugins import explain_error, find_plugins, list_unhashable_objects
-from fedsim.scenario.sections import get_requested_device, is_deterministic
+from fedsim.scenario.plugins import explain_plugin_or_memory_error, find_plugins, list_plugins_without_source_file
+from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.store.missing_rounds import find_missing_rounds, read_round_events
 from fedsim.store.sink import DatabaseSink, SpoolOnlySink
 from fedsim.system.files import atomic_write
@@ -157,7 +157,7 @@ class RunSession:
         self.strict = strict
         self.device: str = get_requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
-        self.store = resolve_run_store(
+        self.store = resolve_run_database_address(
             folder.path, self.scenario.metrics.store, destination and destination.absolute().parent
         )
         database_sink = (DatabaseSink if destination is None else SpoolOnlySink)(self.store, folder.path / SPOOL_FILE)
@@ -181,7 +181,7 @@ class RunSession:
 
     def run(self) -> dict[str, Any]:
         """Train to the end and return the summary. If the run fails, write its summary first and then raise."""
-        return run_to_end(self.run_suspendable())
+        return drive_run_to_completion(self.run_suspendable())
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
         """Train a run as a generator that pauses in each round until it is sent the clients' replies.
@@ -213,11 +213,11 @@ class RunSession:
         status = "failed"
         error: BaseException | None = None
         final_folder = self.destination or self.folder.path
-        self.start_event = build_start_event(
+        self.start_event = build_run_started_event(
             self.experiment, self.run_id, self.scenario_hash, final_folder, self.store, text
         )
         self.recorder.emit(self.start_event)
-        for item in list_unhashable_objects(self.scenario):
+        for item in list_plugins_without_source_file(self.scenario):
             self._emit_notice_event(
                 f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed"
             )
@@ -228,7 +228,7 @@ class RunSession:
         with self.signals.install_handlers(), ExitStack() as shutdown:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
-                with self.signals.install_handlers(), gpu.explaining_gpu_errors():
+                with self.signals.install_handlers(), gpu.translate_gpu_errors():
                     status = yield from self._open_backend_and_train(shutdown)
             except Stopped as stop:
                 status, error = "interrupted", stop
@@ -236,7 +236,7 @@ class RunSession:
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
-                error = explain_error(self.scenario, failure)
+                error = explain_plugin_or_memory_error(self.scenario, failure)
             finally:
                 with self.signals.defer_signals():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
@@ -255,20 +255,20 @@ class RunSession:
         """
         with ExitStack() as stack:
             grid = stack.enter_context(
-                open_grid(
+                open_training_backend(
                     self.experiment, self.folder.path, self.ray, self._emit_notice_event, self.flower, self.fork_server
                 )
             )
             requested, self.device = self.device, grid.get_device_name()
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
-            reported = list_reported_metrics(*self.experiment.list_metric_conditions())
+            reported = list_reported_metrics(*self.experiment.list_features_and_metric_names())
             self.csv = csv = RoundsCsv(self.folder.path / ROUNDS_FILE, list_csv_columns(reported))
             stack.callback(csv.close)
             overlap = None
-            if isinstance(grid, HostedGrid):  # The driver is idle while the hosts train, so it can evaluate.
+            if isinstance(grid, WorkerPoolGrid):  # The driver is idle while the hosts train, so it can evaluate.
                 overlap = stack.enter_context(ThreadPoolExecutor(1, "fedsim-evaluate"))
-            environment = self.experiment.create_environment()
+            environment = self.experiment.create_participation_simulator()
             self.loop = loop = create_training_loop(
                 self.experiment,
                 environment,
@@ -285,13 +285,13 @@ class RunSession:
                 callbacks=self.callbacks,
                 custom_metric_definitions=[metric for metric in map(find_metric, reported) if metric.of is not None],
             )
-            if isinstance(self.checkpoint_location, CheckpointURL) and isinstance(grid, HostedGrid):
+            if isinstance(self.checkpoint_location, CheckpointURL) and isinstance(grid, WorkerPoolGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
                 grid.call_nodes(
                     CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
                 )
             self._restore_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
-            self.engine_description = grid.describe_placement()
+            self.engine_description = grid.describe_backend_and_device()
             log.info("training: %s", self.engine_description.get("training"))
             self.startup_s = time.perf_counter() - self.start_time
             try:
@@ -305,7 +305,7 @@ class RunSession:
                         suppress(FedsimError),
                     ):  # The signal may have stopped the hosts too.
                         grid.set_wait_timeout(SAVE_AFTER_SIGNAL_S)
-                        loop.report_evaluations(wait=True)
+                        loop.report_background_evaluations(wait=True)
                         if self.scenario.strategy.resumable:
                             self._save_checkpoint()
                 raise
@@ -313,10 +313,10 @@ class RunSession:
                 self.peak_memory_bytes = peak_rss_bytes()  # Measured while the hosts are still running.
                 if self.results is None:
                     with suppress(FedsimError):  # If a host was lost, its models are unavailable.
-                        self.results = loop.collect_results()
+                        self.results = loop.collect_final_models()
             if loop.all_rounds_empty and loop.last_round:
                 rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
-                self.empty_run_warning = explain_empty_run(rows, self.scenario, count)
+                self.empty_run_warning = explain_run_without_participants(rows, self.scenario, count)
                 if self.empty_run_warning is not None:
                     self._emit_notice_event(self.empty_run_warning, kind="empty", round=loop.last_round)
             if loop.stop_reason is not None:
@@ -342,7 +342,7 @@ class RunSession:
                 yield from loop.train(self.scenario.rounds, self.stop_after_round)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save_checkpoint()
-                self.results = loop.collect_results()
+                self.results = loop.collect_final_models()
                 self._write_client_models(loop)
                 return
             except HostLostError as error:
@@ -383,9 +383,9 @@ class RunSession:
             path = path.absolute() if isinstance(path, Path) else path
             loop.grid.call_nodes("restore", dict.fromkeys(range(loop.grid.num_nodes), (path, round)))
         if discard_later:
-            loop.cancel_evaluations()
+            loop.cancel_background_evaluations()
             # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
-            self.recorder.discard_after(
+            self.recorder.discard_rounds_after(
                 self.run_id, max(round, self.previous_result.completed_rounds if self.previous_result else 0)
             )
             loop.csv.truncate(round)
@@ -426,8 +426,10 @@ class RunSession:
         assert self.csv is not None
         self.folder.check_lock_held()
         if self.previous_result is not None and round == self.previous_result.completed_rounds:
-            self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
-        if self.csv.restore_if_missing():
+            self.recorder.discard_rounds_after(
+                self.run_id, round - 1
+            )  # The round may have had an extra, final evaluation.
+        if self.csv.rewrite_file_if_missing():
             self._emit_notice_event(
                 f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round
             )
@@ -435,7 +437,11 @@ class RunSession:
     def _emit_notice_event(
         self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None
     ) -> None:
-        now = round if round is not None else (self.completed_rounds + 1 if self.loop and self.loop.is_restored else 0)
+        now = (
+            round
+            if round is not None
+            else (self.completed_rounds + 1 if self.loop and self.loop.has_starting_state else 0)
+        )
         self.num_notices += 1
         self.recorder.emit(
             Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.num_notices)
@@ -445,7 +451,7 @@ class RunSession:
         """Warn about input files that changed after the run read them."""
         for file in self.experiment.inputs:
             try:
-                now = rehash_inputs([file])
+                now = rehash_input_files([file])
             except ScenarioError:  # A missing file does not invalidate a finished run.
                 self._emit_notice_event(
                     f"{file}: can no longer be read; the run used the version that it read at the start", kind="input"
@@ -491,11 +497,11 @@ class RunSession:
     def _build_summary(self, status: str, error: str | None) -> dict[str, Any]:
         """Return the content of summary.json. `error` is the message of the error that ended the run."""
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
-        heuristics = experiment.compute_initial_diagnostics()[1].heuristics if loop else ()
+        heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
         stop = scenario.stop if loop and status == "stopped" else None
         # In gossip, no model is personalized, because there is no global model for it to differ from.
-        personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_plan is None else ()
-        gave_up = loop and stop and loop.early_stopping.stops_without_progress(stop, self.completed_rounds)
+        personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
+        gave_up = loop and stop and loop.early_stopping.is_stopping_for_lack_of_progress(stop, self.completed_rounds)
         return {
             "status": status,
             "reason": (loop.stop_reason if loop else None) or error,
@@ -510,8 +516,8 @@ class RunSession:
             "rounds": self.completed_rounds,
             "scenario_hash": self.scenario_hash,
             **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
-            "inputs": [build_input_entry(file) for file in experiment.inputs],
-            **({"unhashed": list(unhashed)} if (unhashed := list_unhashable_objects(scenario)) else {}),
+            "inputs": [build_input_file_entry(file) for file in experiment.inputs],
+            **({"unhashed": list(unhashed)} if (unhashed := list_plugins_without_source_file(scenario)) else {}),
             "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
             "params_sha256": hash_params(self.results[1]) if self.results else None,
             **({"personal_tensors": list(personal_names)} if personal_names else {}),
@@ -523,9 +529,9 @@ class RunSession:
             ),
             "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
-            "engine": {**self.engine_description, "deterministic": is_deterministic(scenario.engine)},
+            "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
             "machine": {**numerics.set_reproducible_numerics(), "device": self.device},
-            "versions": find_versions(scenario),
+            "versions": find_software_versions(scenario),
             "store": self.store,
             "folder": os.path.abspath(self.destination or self.folder.path),
         }
@@ -592,7 +598,7 @@ class RunSession:
             missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []
             resent = missing or []
             if resent:
-                self._emit_notice_event(format_lost_rounds_warning(self.store, len(resent)), kind="store")
+                self._emit_notice_event(format_database_gap_warning(self.store, len(resent)), kind="store")
                 for event in resent:
                     self.recorder.emit(event)
             summary = write_summary(

@@ -5,12 +5,12 @@ Other task metrics are reported per cluster in the same way as accuracy.
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import CLUSTERS, Metric, define_per_cluster_metrics, define_tagged_metric
+from fedsim.metrics.metric import CLUSTERS, Metric, define_multi_valued_metric, define_per_cluster_metrics
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
     Metric("num_clusters", "1", "number of clusters (server models) that have at least one client", when=CLUSTERS),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "cluster_loss",
         "1",
         "test loss of each cluster's model",
@@ -18,7 +18,7 @@ METRICS = (
         CLUSTERS,
         title="test loss of each cluster's model",
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "cluster_distance",
         "norm",
         "distance from each cluster's model to the optimum of that cluster's clients",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_tagged_metric
+from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric
 
 PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")
@@ -18,7 +18,7 @@ def _define_client_accuracy_metric(suffix: str, statistic: str) -> Metric:
 
 def _define_parameter_variance_metric(name: str, moment: str) -> Metric:
     meaning = f"variance of the weights in each tensor {moment}, averaged over clients"
-    return define_tagged_metric(name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}")
+    return define_multi_valued_metric(name, "1", meaning, when=PEERS, title=f"variance of each tensor {moment}")
 
 
 METRICS = (
@@ -55,13 +55,13 @@ METRICS = (
     _define_parameter_variance_metric("variance_before", "before training"),
     _define_parameter_variance_metric("variance_trained", "after training"),
     _define_parameter_variance_metric("variance_merged", "after merging"),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "correction_factor",
         "1",
         "factor that restores the variance of each tensor's weights after models are merged, averaged over clients",
         when=PEERS,
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "correction_factor_max", "1", "largest `correction_factor` of any client in the round", when=PEERS
     ),
     Metric(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_tagged_metric, define_test_metric
+from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric, define_test_metric
 from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
@@ -21,14 +21,14 @@ METRICS = (
         title="distance to the optimum",
     ),
     Metric("params_norm", "norm", "Euclidean norm of the global model's parameters", when=SERVER),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "client", "1", "a value that your own training code reports, averaged over the participants", signed=True
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "evaluate",
         "1",
         "a metric that a Flower app evaluates on its clients, as aggregated by its strategy",
         signed=True,
     ),
-    define_tagged_metric("server", "1", "a metric that a Flower app evaluates on its server", signed=True),
+    define_multi_valued_metric("server", "1", "a metric that a Flower app evaluates on its server", signed=True),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric, define_tagged_metric
+from fedsim.metrics.metric import Metric, define_multi_valued_metric
 
 METRICS = (
     Metric(
@@ -14,7 +14,7 @@ METRICS = (
         ("server", "lora"),
         title="aggregation error of the LoRA factors",
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_factor_bias2",
         "norm^2",
         "`probe_bias2`, measured on the LoRA factors",
@@ -22,7 +22,7 @@ METRICS = (
         ("probe", "lora"),
         signed=True,
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_factor_variance",
         "norm^2",
         "`probe_variance`, measured on the LoRA factors",

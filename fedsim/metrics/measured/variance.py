@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, define_tagged_metric
+from fedsim.metrics.metric import Facts, Metric, define_multi_valued_metric
 
 SERVER: Facts = ("server",)
 MEMORIES: Facts = ("server", "memories")
@@ -102,7 +102,7 @@ METRICS = (
         "probabilities; otherwise 0",
         when=("told",),
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_bias2",
         "norm^2",
         "squared bias of a strategy's update v over random cohorts, ||E v - g||^2, where g is the update with "
@@ -112,7 +112,7 @@ METRICS = (
         signed=True,
         title="squared bias of the applied update",
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_variance",
         "norm^2",
         "variance of a strategy's update v over random cohorts, E||v - E v||^2",
@@ -121,10 +121,10 @@ METRICS = (
         signed=True,
         title="variance of the applied update",
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_bias2_exact", "norm^2", "`probe_bias2`, computed exactly from a formula", "lower", PROBE, signed=True
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_variance_exact",
         "norm^2",
         "`probe_variance`, computed exactly from a formula",
@@ -132,7 +132,7 @@ METRICS = (
         PROBE,
         signed=True,
     ),
-    define_tagged_metric(
+    define_multi_valued_metric(
         "probe_error", "norm^2", "standard error of the estimate `probe_variance`", when=PROBE, signed=True
     ),
     Metric(

@@ -61,7 +61,7 @@ class ConsoleSink(Sink):
             match event:
                 case RunStarted():
                     self._start = event
-                    self._print_line(format_header(event), "bold")
+                    self._print_line(format_run_start_line(event), "bold")
                 case RoundDone():
                     self._handle_round_done(event)
                 case Evaluated():
@@ -167,7 +167,7 @@ class ConsoleSink(Sink):
         if event.status == "interrupted" or restored:  # the command prints its own line after Ctrl-C
             self._erase_progress()
             return
-        for line in format_result(self._start, event, self._client_notices, self._latest):
+        for line in format_run_result(self._start, event, self._client_notices, self._latest):
             self._print_line(line, "bold" if not line.startswith(" ") else "")
         self._round_times.clear()
 
@@ -178,14 +178,14 @@ class ConsoleSink(Sink):
         )
 
 
-def format_header(event: RunStarted) -> str:
+def format_run_start_line(event: RunStarted) -> str:
     """Return the one-line description that is printed when a run starts."""
     return (
         f"{event.name}: {event.strategy}, {event.num_clients} clients, {event.rounds} rounds, seed {event.seed}"
     ).replace("\n", " ")
 
 
-def format_result(
+def format_run_result(
     start: RunStarted | None, end: RunEnded, num_notices: int = 0, latest: Mapping[str, float] | None = None
 ) -> list[str]:
     """Return the lines that are printed when a run ends: its status, final metrics and output paths.

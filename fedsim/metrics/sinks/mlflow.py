@@ -19,7 +19,12 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.outputs import resolve_output_path
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flatten_settings, hide_passwords
+from fedsim.metrics.sinks.tracking import (
+    check_tracker_before_training,
+    check_tracker_reachable,
+    flatten_settings,
+    hide_passwords,
+)
 from fedsim.system.portable import lock_file
 
 log = logging.getLogger(__name__)
@@ -59,7 +64,7 @@ class Mlflow:
         if tracking is not None and tracking.startswith(_SQLITE):
             tracking = f"{_SQLITE}{resolve_output_path(tracking.removeprefix(_SQLITE), run_folder)}"
         sink = MlflowSink(self.experiment, tracking)
-        check_before_training(sink.connect, run_folder)
+        check_tracker_before_training(sink.connect, run_folder)
         return sink
 
 
@@ -89,7 +94,7 @@ class MlflowSink(Sink):
 
         uri = self._tracking or mlflow.get_tracking_uri()
         if uri.startswith(("http://", "https://")):
-            check_reachable(uri, "start the MLflow server or correct `tracking`")
+            check_tracker_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
             with _create_sqlite_database_if_new(uri):
                 client = mlflow.MlflowClient(tracking_uri=uri)

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.event_json import to_json
+from fedsim.metrics.event_json import event_to_json
 from fedsim.metrics.events import Event
 from fedsim.metrics.sinks.spooled import SenderRejectedError, SpoolingSink
 
@@ -48,7 +48,7 @@ class HttpSink(SpoolingSink):
     """
 
     def __init__(self, url: str, spool: str | Path, *, token: str | None = None, timeout_s: float = TIMEOUT_S) -> None:
-        self._parts = parse_address(url)
+        self._parts = parse_service_url(url)
         super().__init__(spool, url)
         self._token = token
         self._timeout_s = timeout_s
@@ -64,7 +64,7 @@ class HttpSink(SpoolingSink):
             self._deliver_other_runs_buffered_events(self._send_events)
 
     def _send_events(self, events: Sequence[Event]) -> None:
-        for batch in split_into_batches(events):
+        for batch in split_events_into_batches(events):
             try:
                 self._post_event_batch(batch)
             except HttpStatusError as error:
@@ -125,7 +125,7 @@ class HttpSink(SpoolingSink):
         return response.status, response.read(2_000).decode("utf-8", "replace")
 
 
-def parse_address(url: str) -> SplitResult:
+def parse_service_url(url: str) -> SplitResult:
     """Parse the URL of a `fedsim serve` service. Raise ScenarioError unless it is http(s)://HOST[:PORT][/PREFIX]."""
     try:
         parts = urlsplit(url)
@@ -137,7 +137,7 @@ def parse_address(url: str) -> SplitResult:
     return parts
 
 
-def read_token(token_env: str | None) -> str | None:
+def read_access_token(token_env: str | None) -> str | None:
     """Read the access token for `fedsim serve` from an environment variable.
 
     Raise ScenarioError if the variable is not set or the token is invalid.
@@ -154,12 +154,12 @@ def read_token(token_env: str | None) -> str | None:
     return token
 
 
-def split_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
+def split_events_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
     """Encode events as JSON and yield them in order, in batches that are small enough for one HTTP request."""
     batch: list[str] = []
     size = 0
     for event in events:
-        text = to_json(event)
+        text = event_to_json(event)
         if batch and (size + len(text) > BATCH_BYTES or len(batch) == BATCH_EVENTS):
             yield batch
             batch, size = [], 0

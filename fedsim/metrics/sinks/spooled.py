@@ -114,7 +114,7 @@ class SpoolingSink(Sink):
             return
         self._save_pending_events_to_file()
         try:
-            self._spool.deliver(self._deliver_events)
+            self._spool.deliver_buffered_events(self._deliver_events)
         except Exception as error:
             self._handle_delivery_failure(error)
         else:
@@ -134,7 +134,7 @@ class SpoolingSink(Sink):
             other = Spool(path)
             try:
                 if other.read_target_address() == self._address:
-                    other.deliver(write)
+                    other.deliver_buffered_events(write)
             except Exception as error:  # the spool belongs to a running process, or is not readable
                 log.debug("%s: %s", path, error)
             finally:

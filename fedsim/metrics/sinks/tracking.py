@@ -16,7 +16,7 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 10.0
 
 
-def check_before_training(check: Callable[[], object], run_folder: Path) -> None:
+def check_tracker_before_training(check: Callable[[], object], run_folder: Path) -> None:
     """Run a check that a tracker or database is usable. A failure stops a new run, but only warns for a resumed run.
 
     `check` raises ScenarioError on failure. A tracker that no longer exists must not prevent a run from being resumed.
@@ -29,7 +29,7 @@ def check_before_training(check: Callable[[], object], run_folder: Path) -> None
         log.warning("%s (the resumed run continues)", error)
 
 
-def check_reachable(url: str, remedy: str) -> None:
+def check_tracker_reachable(url: str, remedy: str) -> None:
     """Raise ScenarioError if no HTTP server answers at `url`. The trackers' own clients would retry for minutes."""
     import requests  # both trackers use it, so the same proxy settings apply
 

@@ -13,7 +13,12 @@ from urllib.parse import urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flatten_settings, hide_passwords
+from fedsim.metrics.sinks.tracking import (
+    check_tracker_before_training,
+    check_tracker_reachable,
+    flatten_settings,
+    hide_passwords,
+)
 
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 255}
 """W&B derives the state of a run from an exit code; its own code for Ctrl-C is 255. Any other status gives 1."""
@@ -40,7 +45,7 @@ class Wandb:
         if find_spec("wandb") is None:
             raise ScenarioError("metrics.sinks: the sink wandb needs the package wandb: pip install wandb")
         if self.mode != "offline":
-            check_before_training(self._check_online, run_folder)
+            check_tracker_before_training(self._check_online, run_folder)
         return WandbSink(run_folder, self.project, self.mode)
 
     def _check_online(self) -> None:
@@ -57,7 +62,7 @@ class Wandb:
         if not (settings.api_key or settings.identity_token_file or anonymous or _has_logged_in(settings.base_url)):
             raise ScenarioError(f"metrics.sinks: wandb has no API key; run `wandb login`, set WANDB_API_KEY, {offline}")
         if not (settings.https_proxy or settings.http_proxy):  # only wandb's client knows these two
-            check_reachable(settings.base_url, f"check the network, {offline}")
+            check_tracker_reachable(settings.base_url, f"check the network, {offline}")
 
 
 class WandbSink(Sink):

@@ -22,26 +22,26 @@ RESIDUAL_BUFFER_NAME = "lora_residual"
 Array = npt.NDArray[Any]
 
 
-def get_factor_suffix(factor: Factor) -> str:
+def get_factor_name_suffix(factor: Factor) -> str:
     """Return the suffix that peft appends to a layer's name to name the LoRA factor A or B.
 
-    >>> get_factor_suffix("A")
+    >>> get_factor_name_suffix("A")
     '.lora_A.default.weight'
     """
     return f".lora_{factor}.{PEFT_ADAPTER_NAME}.weight"
 
 
-def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
+def find_tensors_frozen_in_round(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
     """Return the indices of the LoRA tensors that are frozen in a round. RoLoRA trains A and B in alternate rounds."""
-    factor = None if lora is None else lora.method_implementation.get_paused_factor(round)
+    factor = None if lora is None else lora.method_implementation.get_factor_frozen_in_round(round)
     if factor is None:
         return frozenset()
-    return frozenset(k for k, name in enumerate(layout.names) if name.endswith(get_factor_suffix(factor)))
+    return frozenset(k for k, name in enumerate(layout.names) if name.endswith(get_factor_name_suffix(factor)))
 
 
-def find_paused_entries(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
+def mask_parameters_frozen_in_round(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
     """Return a mask of the flat parameters that RoLoRA does not train in a round, or None if all are trained."""
-    tensors = find_paused_tensors(lora, layout, round)
+    tensors = find_tensors_frozen_in_round(lora, layout, round)
     return np.repeat([k in tensors for k in range(len(layout.names))], layout.sizes) if tensors else None
 
 
@@ -67,17 +67,21 @@ class AdapterLayout:
         A layer is left out if the clients keep one of its factors to themselves.
         """
         known = dict.fromkeys((*self.layout.names, *self.frozen_factors))
-        with_b = (name.removesuffix(get_factor_suffix("B")) for name in known if name.endswith(get_factor_suffix("B")))
-        return tuple(layer for layer in with_b if layer + get_factor_suffix("A") in known)
+        with_b = (
+            name.removesuffix(get_factor_name_suffix("B"))
+            for name in known
+            if name.endswith(get_factor_name_suffix("B"))
+        )
+        return tuple(layer for layer in with_b if layer + get_factor_name_suffix("A") in known)
 
     @cached_property
-    def non_factor_mask(self) -> npt.NDArray[np.bool_]:
+    def non_lora_parameter_mask(self) -> npt.NDArray[np.bool_]:
         """A mask of the flat parameters that are not LoRA factors, such as those of a classification head."""
-        factors = {layer + get_factor_suffix(factor) for layer in self.layer_names for factor in ("A", "B")}
+        factors = {layer + get_factor_name_suffix(factor) for layer in self.layer_names for factor in ("A", "B")}
         return np.repeat([name not in factors for name in self.layout.names], self.layout.sizes)
 
     @cached_property
-    def base_shapes(self) -> tuple[tuple[int, ...], ...]:
+    def corrected_base_weight_shapes(self) -> tuple[tuple[int, ...], ...]:
         """The shapes of the pretrained weight matrices that the server corrects under FedEx-LoRA. Empty otherwise."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL_BUFFER_NAME))
@@ -86,7 +90,7 @@ class AdapterLayout:
         """Yield each layer's LoRA factors B (outputs, rank) and A (rank, inputs) from a flat model, in float64."""
         tensors = {**self.layout.split_into_views(params), **self.frozen_factors}
         for layer in self.layer_names:
-            b, a = tensors[layer + get_factor_suffix("B")], tensors[layer + get_factor_suffix("A")]
+            b, a = tensors[layer + get_factor_name_suffix("B")], tensors[layer + get_factor_name_suffix("A")]
             yield b.astype(np.float64), a.astype(np.float64)
 
     def iterate_factor_updates(self, updates: Array) -> Iterator[tuple[Array, Array]]:
@@ -99,9 +103,9 @@ class AdapterLayout:
         zeros = {name: np.zeros((*updates.shape[:-1], *value.shape)) for name, value in self.frozen_factors.items()}
         tensors = {**self.layout.split_into_views(updates), **zeros}
         for layer in self.layer_names:
-            yield tensors[layer + get_factor_suffix("B")], tensors[layer + get_factor_suffix("A")]
+            yield tensors[layer + get_factor_name_suffix("B")], tensors[layer + get_factor_name_suffix("A")]
 
-    def iterate_base_residuals(self, params: Array) -> Iterator[Array]:
+    def iterate_base_weight_residuals(self, params: Array) -> Iterator[Array]:
         """Yield, for each LoRA layer, the sum of the corrections that FedEx-LoRA has made to its pretrained weight.
 
         Each matrix is a view into the flat parameter vector `params`.
@@ -111,11 +115,11 @@ class AdapterLayout:
         )
         return (buffers[f"{layer}.base_layer.{RESIDUAL_BUFFER_NAME}"] for layer in self.layer_names)
 
-    def count_base_download_bytes(self, ranks: Array) -> int:
+    def count_residual_download_bytes(self, ranks: Array) -> int:
         """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
 
         `ranks` holds, for each client, the total rank of the changes that it has not yet received.
 
         For each layer a client fetches the low-rank factors of all changes, or their dense sum if that is smaller.
         """
-        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.base_shapes)
+        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.corrected_base_weight_shapes)

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from fedsim.core import ScenarioError
 from fedsim.models.lora.config import Lora
-from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, RESIDUAL_BUFFER_NAME, Array, get_factor_suffix
+from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, RESIDUAL_BUFFER_NAME, Array, get_factor_name_suffix
 
 if TYPE_CHECKING:
     from peft import LoraConfig
@@ -101,7 +101,7 @@ def iterate_adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
 
 def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
     """Return copies of a module's frozen LoRA factors, such as A in FFA-LoRA, by parameter name."""
-    suffixes = (get_factor_suffix("A"), get_factor_suffix("B"))
+    suffixes = (get_factor_name_suffix("A"), get_factor_name_suffix("B"))
     named = ((name, value) for name, value in module.named_parameters() if name.endswith(suffixes))
     return {name: value.detach().cpu().numpy().copy() for name, value in named if not value.requires_grad}
 

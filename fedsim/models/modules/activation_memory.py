@@ -14,13 +14,13 @@ LIVE_TENSORS = 3
 and a residual or a softmax."""
 
 
-def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
+def estimate_activation_bytes_per_example(module: nn.Module, x: Tensor) -> int:
     """Estimate the bytes of memory per example that a forward pass on the batch `x` needs, even without gradients.
 
     The estimate is `LIVE_TENSORS` times the largest tensor that is computed from x, including the output. It depends
     only on shapes, so it is the same on every machine.
 
-    >>> measure_forward_bytes(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
+    >>> estimate_activation_bytes_per_example(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
     1200
     """
     with torch.no_grad(), _ActivationSizeRecorder(x) as recorder:

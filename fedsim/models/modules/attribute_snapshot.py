@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 from torch.jit import ScriptModule
 
-from fedsim.plugins.object_state import fingerprint_state, is_data_value, is_user_object
+from fedsim.plugins.object_state import fingerprint_state, is_builtin_or_numeric_object, is_instance_of_user_class
 
 BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
@@ -50,7 +50,7 @@ class AttributeSnapshot:
         mutable = {
             n: v
             for n, v in attributes.items()
-            if n not in BUILTIN_MODULE_ATTRIBUTES and (is_data_value(v) or is_user_object(v))
+            if n not in BUILTIN_MODULE_ATTRIBUTES and (is_builtin_or_numeric_object(v) or is_instance_of_user_class(v))
         }
         return fingerprint_state(mutable, self._by_identity)
 

@@ -85,11 +85,11 @@ def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
 def set_training_mode(module: nn.Module, mode: str) -> None:
     """Put a module into training mode. With `model.buffers: frozen`, normalization layers stay in evaluation mode."""
     module.train()
-    for part in find_running_norm_layers(module) if mode == "frozen" else ():
+    for part in find_norm_layers_with_running_stats(module) if mode == "frozen" else ():
         part.eval()
 
 
-def find_running_norm_layers(module: nn.Module) -> list[nn.Module]:
+def find_norm_layers_with_running_stats(module: nn.Module) -> list[nn.Module]:
     """Return the normalization layers that are in training mode and update running statistics."""
     return [part for part in module.modules() if part.training and _tracks_running_statistics(part)]
 
@@ -152,7 +152,7 @@ class ModuleBuffers:
         initial = self._stored[index][3]
         return _decode_buffer(rows.reshape(-1, *initial.shape), initial)
 
-    def find_changed(self, before: Tensor) -> list[str]:
+    def find_changed_buffers(self, before: Tensor) -> list[str]:
         """Return the names of the module's buffers that have changed since they were saved in the flat vector `before`.
 
         Buffers that the vector omits, such as non-persistent ones, are compared with their initial values.

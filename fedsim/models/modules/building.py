@@ -14,7 +14,7 @@ from fedsim.core import CapacityError, Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
 from fedsim.core.input_fields import InputFields
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
@@ -57,7 +57,7 @@ def build_model(
     """
     if config.uses_module_initialization:
         return _build_seeded_module(
-            config, input_shape, num_classes, derive_key(seed, "module", *numbers), tokens, fields
+            config, input_shape, num_classes, derive_rng_key(seed, "module", *numbers), tokens, fields
         )
     try:
         with torch.device("meta"):
@@ -82,7 +82,7 @@ def _check_model_fits_memory(config: Model, module: nn.Module) -> None:
         )
 
 
-def build_layout(module: nn.Module, mode: str = "average") -> Layout:
+def build_parameter_layout(module: nn.Module, mode: str = "average") -> Layout:
     """Return the names and shapes of a module's trainable parameters and stored buffers, in the module's order.
 
     `mode` is `model.buffers`. Frozen parameters are not part of the layout, and are never sent.
@@ -97,7 +97,7 @@ def list_trainable_parameters(module: nn.Module) -> list[nn.Parameter]:
     return [value for value in module.parameters() if value.requires_grad]
 
 
-def flatten_module(module: nn.Module, mode: str = "average") -> Parameters:
+def flatten_module_to_vector(module: nn.Module, mode: str = "average") -> Parameters:
     """Return a module's trainable parameters, followed by its buffers, as one flat float32 vector."""
     parts = [value.detach().reshape(-1) for value in list_trainable_parameters(module)]
     vector: Parameters = torch.cat([*parts, ModuleBuffers(module, mode).read()]).cpu().numpy().astype(np.float32)
@@ -110,7 +110,7 @@ def _build_seeded_module(
     """Build a module with the global random generators seeded by `key`, and check that it can be trained."""
     dtype = torch.int64 if tokens else torch.float32
     with generators.restoring_generators():
-        generators.seed_from_key(key)
+        generators.seed_global_generators(key)
         try:
             module: Any = config.build_module(input_shape, num_classes)
             is_module = isinstance(module, nn.Module)
@@ -126,7 +126,7 @@ def _build_seeded_module(
             raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
         if not is_module:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
-        if generators.was_reseeded(key):
+        if generators.was_torch_generator_reseeded(key):
             raise ScenarioError(
                 f"model: {config.name} seeds torch's global generator; remove that call, because fedsim seeds the "
                 "generator with the run's seed so that each seed gets different initial weights"
@@ -149,7 +149,7 @@ def _build_seeded_module(
         # clients a worker process has trained before.
         torch._C._jit_set_profiling_mode(False)
     with generators.restoring_generators():
-        generators.seed_from_key(key)
+        generators.seed_global_generators(key)
         mark_constant_buffers(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=dtype))
     built: nn.Module = module
     return built

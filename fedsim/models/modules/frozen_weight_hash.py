@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from fedsim.core import Layout
 from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.models.modules.buffers import DIRECTLY_STORED_DTYPES
-from fedsim.plugins.object_state import is_user_object
+from fedsim.plugins.object_state import is_instance_of_user_class
 
 
-def compute_frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
+def compute_frozen_weights_sha256(module: nn.Module, layout: Layout) -> str | None:
     """Return the SHA-256 of the frozen tensors of a newly built module, or None if it has no such tensors.
 
     A module may load these tensors from a file or a model hub that the scenario does not mention.
@@ -67,7 +67,7 @@ def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]
         for index, (key, item) in enumerate(items.items()):
             # The text of other keys may contain a memory address.
             yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else index}", item, seen)
-    elif isinstance(value, nn.Module) or is_user_object(value):
+    elif isinstance(value, nn.Module) or is_instance_of_user_class(value):
         yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
 
 

@@ -24,7 +24,7 @@ def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
     """Restore the global random generators of Python, NumPy and PyTorch at the end of a `with` block."""
     with restoring_global_generators():
         others = _list_torch_generators(device)[1:]  # `restoring_global_generators` restores the CPU generator.
-        states = [generator.get_state() for generator in others]
+        states = [generator.get_visits_and_positions() for generator in others]
         try:
             yield
         finally:
@@ -32,7 +32,7 @@ def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
                 generator.set_state(state)
 
 
-def seed_from_key(key: int, device: torch.device = CPU) -> None:
+def seed_global_generators(key: int, device: torch.device = CPU) -> None:
     """Seed the global random generators of Python, NumPy and PyTorch. Call this only inside `restoring_generators`."""
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
@@ -40,22 +40,22 @@ def seed_from_key(key: int, device: torch.device = CPU) -> None:
         generator.manual_seed(key % 2**63)
 
 
-def was_reseeded(key: int) -> bool:
+def was_torch_generator_reseeded(key: int) -> bool:
     """Return whether other code, such as a user's model, has reseeded PyTorch since fedsim seeded it with `key`."""
     return torch.default_generator.initial_seed() != key % 2**63
 
 
-def has_drawn_since_seeding(key: int, device: torch.device = CPU) -> bool:
+def has_used_randomness_since_seeding(key: int, device: torch.device = CPU) -> bool:
     """Return whether any global random generator has been used since it was seeded with `key`."""
     now = _capture_generator_state(device)
     with restoring_generators(device):
-        seed_from_key(key, device)
+        seed_global_generators(key, device)
         return now != _capture_generator_state(device)
 
 
 def _capture_generator_state(device: torch.device) -> tuple[Any, ...]:
     legacy: Any = np.random.get_state()  # noqa: NPY002
-    states = [generator.get_state().numpy().tobytes() for generator in _list_torch_generators(device)]
+    states = [generator.get_visits_and_positions().numpy().tobytes() for generator in _list_torch_generators(device)]
     return (*states, legacy[1].tobytes(), legacy[2:], random.getstate())
 
 

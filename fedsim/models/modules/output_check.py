@@ -11,12 +11,12 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.modules.attribute_snapshot import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
+from fedsim.plugins.object_state import find_changed_variable_names, fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import locate_definition
 from fedsim.task import Loss
 
 
-def describe_model(config: Model, module: nn.Module) -> str:
+def format_model_name(config: Model, module: nn.Module) -> str:
     """Return a model's name for error messages. For a custom model, add the file and line where it is defined."""
     if not isinstance(config, PluginConfig):
         return config.name
@@ -27,7 +27,7 @@ def describe_model(config: Model, module: nn.Module) -> str:
     return f"{config.name} ({(is_user_code and locate_definition(forward)) or config.plugin_ref.location})"
 
 
-def check_output(output: Any, model_name: str) -> Tensor:
+def check_model_output(output: Any, model_name: str) -> Tensor:
     """Return the output of a newly built model, after checking that a loss can be computed from it.
 
     Raises
@@ -44,7 +44,7 @@ def check_output(output: Any, model_name: str) -> Tensor:
     return output
 
 
-def hash_attributes(module: nn.Module) -> dict[str, bytes]:
+def hash_module_attributes(module: nn.Module) -> dict[str, bytes]:
     """Hash a module's Python attributes and the global variables of its source files, to detect hidden state.
 
     The result maps each name to its hash. Parameters and buffers are left out.
@@ -76,7 +76,7 @@ def reject_stateful_loss(loss: Loss, before: dict[str, bytes]) -> None:
     ------
     ScenarioError : the loss changed its state. The message names the changed attributes.
     """
-    if changed := " and ".join(find_changed_names(before, loss.hash_internal_state())):
+    if changed := " and ".join(find_changed_variable_names(before, loss.hash_internal_state())):
         raise ScenarioError(
             f"task.loss: {loss.kind} changes {changed} with every batch; each worker process has its own copy of this "
             "state, so results would depend on the number of workers; use a loss that keeps no state"

@@ -67,7 +67,7 @@ def share_frozen_parameters(
         return {}
     try:
         segment, names = _find_or_create_shared_memory(frozen)
-        private = segment.map_tensors() if writable else None
+        private = segment.memory_map_tensors() if writable else None
     except OSError:  # Sharing only saves memory, so a limit on files or mappings does not stop the run.
         return {}
     weakref.finalize(module, lambda _: None, segment)  # The segment stays open for as long as the module lives.
@@ -78,7 +78,7 @@ def share_frozen_parameters(
     return shared
 
 
-def have_equal_bytes(one: Tensor, other: Tensor) -> bool:
+def are_tensors_bitwise_equal(one: Tensor, other: Tensor) -> bool:
     """Return whether two contiguous CPU tensors of the same size hold the same bytes, without copying them."""
     left, right = _view_as_bytes(one), _view_as_bytes(other)
     parts = (slice(first, first + _COMPARED_BYTES) for first in range(0, len(left), _COMPARED_BYTES))
@@ -95,9 +95,9 @@ class SharedMemorySegment:
         self.key, self._file, self._offsets = key, file, _compute_parameter_byte_offsets(frozen)
         self._types = {name: (value.dtype, value.shape) for name, value in frozen.items()}
         weakref.finalize(self, os.close, file)
-        self._copies = {"cpu": self.map_tensors()}
+        self._copies = {"cpu": self.memory_map_tensors()}
 
-    def map_tensors(self) -> dict[str, Tensor]:
+    def memory_map_tensors(self) -> dict[str, Tensor]:
         """Map the shared file into memory as copy-on-write, and return the frozen parameters as views of it."""
         memory = mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
         return {
@@ -114,9 +114,9 @@ class SharedMemorySegment:
 
     def find_equal_parameters(self, frozen: Mapping[str, Tensor]) -> list[str]:
         """Return the names of the given parameters whose bytes equal those in this shared memory segment."""
-        return [name for name, value in frozen.items() if have_equal_bytes(value, self._copies["cpu"][name])]
+        return [name for name, value in frozen.items() if are_tensors_bitwise_equal(value, self._copies["cpu"][name])]
 
-    def write_marker_file(self, folder: Path) -> None:
+    def announce_to_other_processes(self, folder: Path) -> None:
         """Create the marker file through which other processes find this shared memory segment."""
         marker = folder / f"{self.key}.{os.getpid()}.{self._file}"
         marker.touch()
@@ -173,7 +173,7 @@ def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedM
         else:
             segment, names = SharedMemorySegment(_write_weights_to_memory_file(key, frozen), key, frozen), [*frozen]
         if folder is not None and segment not in _segments:
-            segment.write_marker_file(folder)
+            segment.announce_to_other_processes(folder)
         _segments.add(segment)
     return segment, names
 

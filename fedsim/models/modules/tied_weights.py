@@ -31,7 +31,7 @@ def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x:
     return functional_call(module, slots, (x,), tie_weights=False)
 
 
-def find_shared_memory(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
+def find_tensors_sharing_memory(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
     """Return the groups of (name, tensor) in which a trainable parameter shares memory with another tensor.
 
     One `Parameter` object that is used in two places is one tensor, and does not count. Disjoint slices of one flat
@@ -39,7 +39,7 @@ def find_shared_memory(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
 
     >>> module = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 3))
     >>> module[1].weight = nn.Parameter(module[0].weight.T)
-    >>> [[name for name, _ in group] for group in find_shared_memory(module)]
+    >>> [[name for name, _ in group] for group in find_tensors_sharing_memory(module)]
     [['0.weight', '1.weight']]
     """
     by_storage: dict[int, list[tuple[str, Tensor]]] = defaultdict(list)
@@ -68,9 +68,9 @@ def _have_overlapping_storage(tensors: list[Tensor]) -> bool:
     return False
 
 
-def move_module(module: nn.Module, device: torch.device) -> nn.Module:
+def move_module_to_device(module: nn.Module, device: torch.device) -> nn.Module:
     """Move a module to a device. Unlike with `module.to`, tensors that share memory still share it afterwards."""
-    groups = [[(name, tensor.detach()) for name, tensor in group] for group in find_shared_memory(module)]
+    groups = [[(name, tensor.detach()) for name, tensor in group] for group in find_tensors_sharing_memory(module)]
     module.to(device)
     moved = dict((*module.named_parameters(), *module.named_buffers()))
     for group in groups:

@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, get_factor_suffix
+from fedsim.models.lora.factors import PEFT_ADAPTER_NAME, get_factor_name_suffix
 from fedsim.models.lora.layers import iterate_adapted_layers, merge_adapters
 
 Arrays = Mapping[str, npt.NDArray[Any]]
@@ -34,7 +34,8 @@ def can_export_as_adapter(config: Model, module: nn.Module) -> bool:
     saved = tuple(f"{name}." for name in _find_fully_trained_layers(config, module))
     trained = (name for name, value in module.named_parameters(remove_duplicate=False) if value.requires_grad)
     return all(
-        name.startswith(saved) or name.endswith((get_factor_suffix("A"), get_factor_suffix("B"))) for name in trained
+        name.startswith(saved) or name.endswith((get_factor_name_suffix("A"), get_factor_name_suffix("B")))
+        for name in trained
     )
 
 

@@ -33,7 +33,7 @@ class ModelFiles:
     commit: str | None = None
     files: tuple[str, ...] = ()
 
-    def is_complete(self) -> bool:
+    def are_all_files_present(self) -> bool:
         """Return whether all downloaded files of the model exist on this machine."""
         return all((self.folder / name).is_file() for name in self.files)
 

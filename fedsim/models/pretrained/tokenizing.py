@@ -25,7 +25,7 @@ _POSITIONS_AFTER_PADDING = frozenset(
 
 
 @dataclass(frozen=True)
-class TokenizedRows:
+class TokenizedTexts:
     """A list of tokenized texts, one per row, with their prediction targets and without padding.
 
     Attributes
@@ -59,20 +59,20 @@ class TextEncoder:
         end = self._tokenizer.eos_token_id
         self._end: list[int] = [] if end is None else [end]
 
-    def encode_inputs(self, texts: Sequence[str]) -> TokenizedRows:
+    def encode_classifier_inputs(self, texts: Sequence[str]) -> TokenizedTexts:
         """Tokenize the inputs of a classifier. A long text is truncated at its end, but keeps its special tokens."""
         ids = self._tokenize(texts)
         long = [index for index, row in enumerate(ids) if len(row) > self.max_length]
         for index in long:
             ids[index] = self._tokenizer(texts[index], truncation=True, max_length=self.max_length)["input_ids"]
-        return TokenizedRows(ids, None, len(long))
+        return TokenizedTexts(ids, None, len(long))
 
-    def encode_documents(self, texts: Sequence[str]) -> TokenizedRows:
+    def encode_documents(self, texts: Sequence[str]) -> TokenizedTexts:
         """Tokenize texts for next-token prediction. Each gets an end-of-sequence token, and no token is masked."""
         rows = [self._remove_end_token(row) + self._end for row in self._tokenize(texts)]
         return self._join_prompts_and_responses([[] for _ in rows], rows)
 
-    def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> TokenizedRows:
+    def encode_prompt_response_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> TokenizedTexts:
         """Tokenize prompts followed by their responses. Only the tokens of a response count in the loss."""
         if not self._uses_chat_template:
             endings = [row + self._end for row in self._tokenize(responses, special_tokens=False)]
@@ -97,7 +97,7 @@ class TextEncoder:
 
     def _join_prompts_and_responses(
         self, prompts: Sequence[list[int]], responses: Sequence[list[int]]
-    ) -> TokenizedRows:
+    ) -> TokenizedTexts:
         pairs = [
             truncate_prompt_and_response(prompt, response, self.max_length)
             for prompt, response in zip(prompts, responses, strict=True)
@@ -108,7 +108,7 @@ class TextEncoder:
             for prompt_ids, response_ids in zip(prompts, responses, strict=True)
         )
         # transformers shifts the labels inside its loss. fedsim's targets are already the next tokens.
-        return TokenizedRows(
+        return TokenizedTexts(
             [prompt + response for prompt, response in pairs], [[*row[1:], IGNORE_INDEX] for row in labels], num_cut
         )
 

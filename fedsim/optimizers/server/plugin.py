@@ -9,7 +9,7 @@ import numpy as np
 
 from fedsim.core.server_optimizer import ServerStepInfo, UpdateTransform, Vector
 from fedsim.plugins.errors import PluginError, wrap_user_method
-from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_plugin_subclass
 from fedsim.plugins.reference import PluginRef
 
 WRAPPED_METHODS = ("init", "apply_without_update")
@@ -18,7 +18,9 @@ WRAPPED_METHODS = ("init", "apply_without_update")
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
-    cls = check_subclass(extension_point, plugin_ref, UpdateTransform, "a server optimizer must define init and apply")
+    cls = check_plugin_subclass(
+        extension_point, plugin_ref, UpdateTransform, "a server optimizer must define init and apply"
+    )
     apply = wrap_user_method(cls.apply, str(plugin_ref.text))
 
     @wraps(cls.apply)

@@ -10,8 +10,8 @@ from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.tagged import Tagged
-from fedsim.participation.buffered.file import read_arrivals
+from fedsim.core.config.tagged import TaggedConfigUnion
+from fedsim.participation.buffered.file import read_arrival_schedule
 
 NonNegativeInt = Annotated[int, Ge(0)]
 
@@ -53,7 +53,7 @@ class BufferedServer:
     is relative to the scenario file."""
 
     @property
-    def is_simulated(self) -> bool:
+    def has_simulated_arrivals(self) -> bool:
         """Whether the arrival times of client updates are simulated from device speeds and availability.
 
         Otherwise, the asynchronous server replays them from a list or a file.
@@ -64,7 +64,11 @@ class BufferedServer:
         """Yield (key, error message) for server options that are invalid regardless of the number of clients."""
         if self.arrivals is not None and self.file is not None:
             yield "file", "cannot be combined with `arrivals`; remove one of them"
-        if self.is_simulated and self.refill == "step" and (self.buffer or 1) > (self.concurrency or float("inf")):
+        if (
+            self.has_simulated_arrivals
+            and self.refill == "step"
+            and (self.buffer or 1) > (self.concurrency or float("inf"))
+        ):
             yield "buffer", self._explain_small_concurrency(self.concurrency or 0)
         for step, pairs in enumerate(self.arrivals or ()):
             for index, (client, version) in enumerate(pairs):
@@ -80,10 +84,10 @@ class BufferedServer:
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for server options that conflict with the client count, and for invalid files."""
         num_clients = world.num_clients
-        if self.is_simulated and (self.concurrency or 0) > num_clients:
+        if self.has_simulated_arrivals and (self.concurrency or 0) > num_clients:
             yield "concurrency", f"must not exceed the number of clients ({num_clients}), got {self.concurrency}"
         if (
-            self.is_simulated
+            self.has_simulated_arrivals
             and self.refill == "step"
             and self.concurrency is None
             and (self.buffer or 1) > num_clients
@@ -96,7 +100,7 @@ class BufferedServer:
                     yield f"arrivals.{step}.{index}", text
         if self.file is not None:
             try:
-                read_arrivals(resolve_path(self.file, world.folder), num_clients)
+                read_arrival_schedule(resolve_path(self.file, world.folder), num_clients)
             except ScenarioError as error:
                 yield "file", str(error)
 
@@ -107,4 +111,4 @@ class BufferedServer:
         )
 
 
-AnyServer = Annotated[RoundServer | BufferedServer, Tagged("kind")]
+AnyServer = Annotated[RoundServer | BufferedServer, TaggedConfigUnion("kind")]

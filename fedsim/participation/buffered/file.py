@@ -3,7 +3,7 @@
 A job is one client's training from one model version. The following arrays have one entry per job. Finished jobs come
 first, ordered by server step.
 
-- `number`, `client`, `version`, `repeat` (int64) and `start_s`, `end_s` (float64): the attributes of `Job`.
+- `number`, `client`, `version`, `repeat` (int64) and `start_s`, `end_s` (float64): the attributes of `TrainingJob`.
 - `loss`: 0 for none, 1 for a crash, 2 for a lost message, and 3 for a missed deadline.
 - `step`: the server step before which the job ended, from 1; 0 if it is still running after the last step.
 - `used`: 1 if the update entered the buffer of that step, else 0.
@@ -24,16 +24,22 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.participation.buffered.jobs import DROP_REASONS, ArrivalSchedule, Job, ServerStep, hash_arrivals
+from fedsim.participation.buffered.jobs import (
+    DROP_REASONS,
+    ArrivalSchedule,
+    ServerStep,
+    TrainingJob,
+    hash_arrival_schedule,
+)
 from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
-from fedsim.participation.schedules.file import write_arrays
+from fedsim.participation.schedules.file import write_npz_atomically
 
 ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")
-COLUMNS = (*Job._fields, "step", "used")
+COLUMNS = (*TrainingJob._fields, "step", "used")
 TIME_COLUMNS = ("start_s", "end_s", "step_s")
 
 
-def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
+def write_arrival_schedule(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
     """Write the first `rounds` steps of an asynchronous server's schedule to a file, and return their hash."""
     steps = tuple(islice(schedule.steps(), rounds))
     rows = [(job, step.number, 1) for step in steps for job in step.arrived]
@@ -46,13 +52,13 @@ def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> 
         name: np.array([row[column] for row in table], np.float64 if name in TIME_COLUMNS else np.int64)
         for column, name in enumerate(COLUMNS)
     }
-    digest = hash_arrivals(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
+    digest = hash_arrival_schedule(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
     arrays |= {"step_s": np.array([step.time_s for step in steps]), "clients": np.int64(schedule.num_clients)}
-    write_arrays(Path(path), arrays | {"hash": np.str_(digest), KEY: np.int64(ARRIVALS_FORMAT.version)})
+    write_npz_atomically(Path(path), arrays | {"hash": np.str_(digest), KEY: np.int64(ARRIVALS_FORMAT.version)})
     return digest
 
 
-def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
+def read_arrival_schedule(path: Path, num_clients: int) -> RecordedSchedule:
     """Read an asynchronous server's schedule from a file. Raise ScenarioError if it is unreadable or invalid."""
     try:
         with zipfile.ZipFile(path) as archive:
@@ -66,7 +72,7 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
                 f"{path}: was written for {int(arrays['clients'])} clients, but the scenario has {num_clients}"
             )
         schedule = RecordedSchedule(num_clients, _build_server_steps(arrays, num_clients), "server.file")
-        if hash_arrivals(schedule, len(schedule.recorded_steps)).hexdigest() != str(arrays["hash"]):
+        if hash_arrival_schedule(schedule, len(schedule.recorded_steps)).hexdigest() != str(arrays["hash"]):
             raise ValueError("the recorded client arrivals do not match the hash stored in the file")
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
@@ -89,9 +95,9 @@ def _build_server_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -
     times = arrays["step_s"].tolist()
     if len(np.unique(arrays["number"])) < len(arrays["number"]):
         raise ValueError("two training jobs in the file have the same job number")
-    dispatched, arrived, dropped = ([list[Job]() for _ in times] for _ in range(3))
+    dispatched, arrived, dropped = ([list[TrainingJob]() for _ in times] for _ in range(3))
     for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
-        job = Job._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)]])
+        job = TrainingJob._make([*values, DROP_REASONS[min(loss, len(DROP_REASONS) - 1)]])
         if job.client >= num_clients or step > len(times) or job.version >= (step or len(times)) or (used and loss):
             raise ValueError(f"job {job.number} (client {job.client}, version {job.version}, step {step}) is invalid")
         dispatched[job.version].append(job)

@@ -14,7 +14,7 @@ from fedsim.participation.buffered.jobs import ArrivalSchedule, ScheduleCursor, 
 from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 
-class UpcomingBuffers:
+class UpcomingCohortSampler:
     """Provides example cohorts of an asynchronous server by looking ahead at the next few steps of its schedule.
 
     Each cohort consists of the clients whose updates one step aggregates. A finite schedule restarts from its first
@@ -68,7 +68,7 @@ def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int
     """Return the buffer sizes, peak resource needs and duration of the first `steps` asynchronous server steps."""
     cursor, sizes, versions, jobs = ScheduleCursor(schedule, max_staleness), [], 1, 0
     for number in range(1, steps + 1):
-        versions = max(versions, len(cursor.versions_in_flight) + 1)  # Add one for the current model.
-        sizes.append(len(cursor.move_to(number).arrived))
+        versions = max(versions, len(cursor.model_versions_in_training) + 1)  # Add one for the current model.
+        sizes.append(len(cursor.move_to_server_step(number).arrived))
         jobs = max(jobs, len(cursor.in_flight) + sizes[-1])
-    return ArrivalSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to(steps).time_s)
+    return ArrivalSummary(np.array(sizes, np.int64), versions, jobs, cursor.move_to_server_step(steps).time_s)

@@ -17,7 +17,7 @@ DropReason = Literal["", "crash", "message_loss", "deadline"]
 DROP_REASONS: tuple[DropReason, ...] = ("", "crash", "message_loss", "deadline")
 
 
-class Job(NamedTuple):
+class TrainingJob(NamedTuple):
     """One client's local training in an asynchronous run, starting from one version of the global model.
 
     Attributes
@@ -54,12 +54,12 @@ class ServerStep:
 
     number: int
     time_s: float
-    dispatched: tuple[Job, ...]
-    arrived: tuple[Job, ...]
-    dropped: tuple[Job, ...] = ()
+    dispatched: tuple[TrainingJob, ...]
+    arrived: tuple[TrainingJob, ...]
+    dropped: tuple[TrainingJob, ...] = ()
 
     @cached_property
-    def buffer(self) -> tuple[Job, ...]:
+    def buffer(self) -> tuple[TrainingJob, ...]:
         """The client training jobs whose updates the asynchronous server aggregates in this step.
 
         They are sorted by client and then by arrival time.
@@ -70,7 +70,7 @@ class ServerStep:
     def cohort(self) -> Cohort:
         """The clients whose updates this server step aggregates, with the staleness of each update."""
         versions = np.array([job.version for job in self.buffer], np.int64)
-        return Cohort(self.number, list_clients(self.buffer), delays=self.number - 1 - versions)
+        return Cohort(self.number, list_client_ids_of_jobs(self.buffer), delays=self.number - 1 - versions)
 
 
 class ArrivalSchedule(Protocol):
@@ -87,25 +87,25 @@ class ArrivalSchedule(Protocol):
         """
 
 
-def list_clients(jobs: tuple[Job, ...]) -> Ids:
+def list_client_ids_of_jobs(jobs: tuple[TrainingJob, ...]) -> Ids:
     """Return an array with the client ID of each training job."""
     return np.array([job.client for job in jobs], np.int64)
 
 
-def add_step_to_hash(running: ScheduleHash, step: ServerStep) -> None:
+def add_server_step_to_schedule_hash(running: ScheduleHash, step: ServerStep) -> None:
     """Add one step of an asynchronous server to the running hash that identifies its schedule.
 
     The hashed values are the number of client updates and each update's (client, model version), as int64.
     """
     numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
-    running.add_bytes(np.array(numbers, "<i8").tobytes())
+    running.add_encoded_round(np.array(numbers, "<i8").tobytes())
 
 
-def hash_arrivals(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
+def hash_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
     """Return a running hash of the client arrivals in the first `rounds` steps of an asynchronous server."""
     running = ScheduleHash(schedule.num_clients)
     for step in islice(schedule.steps(), rounds):
-        add_step_to_hash(running, step)
+        add_server_step_to_schedule_hash(running, step)
     return running
 
 
@@ -127,10 +127,10 @@ class ScheduleCursor:
     def _restart_schedule(self) -> None:
         self._steps = self._schedule.steps()
         self._step = ServerStep(0, 0.0, (), ())
-        self.in_flight: dict[int, Job] = {}
+        self.in_flight: dict[int, TrainingJob] = {}
         self.previous_step_time_s = 0.0
 
-    def move_to(self, number: int) -> ServerStep:
+    def move_to_server_step(self, number: int) -> ServerStep:
         """Move forward or backward to a given step in an asynchronous server's schedule, and return that step."""
         if number < self._step.number:
             self._restart_schedule()
@@ -147,6 +147,6 @@ class ScheduleCursor:
         return self._step
 
     @property
-    def versions_in_flight(self) -> set[int]:
+    def model_versions_in_training(self) -> set[int]:
         """The versions of the global model from which clients are still training in an asynchronous run."""
         return {job.version for job in self.in_flight.values()}

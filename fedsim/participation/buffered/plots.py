@@ -11,8 +11,15 @@ import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.statistics import ArrivalStatistics
-from fedsim.participation.schedules.plots import BLUE, GREEN, NOTE_STYLE, ORANGE, add_horizontal_grid, save_panels
-from fedsim.system.plot_style import AXIS_COLOR, TEXT_COLOR, set_plain_log_ticks
+from fedsim.participation.schedules.plots import (
+    BLUE,
+    GREEN,
+    NOTE_STYLE,
+    ORANGE,
+    add_horizontal_grid,
+    save_plots_and_overview_grid,
+)
+from fedsim.system.plot_style import AXIS_COLOR, TEXT_COLOR, label_log_axis_with_plain_numbers
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -33,7 +40,7 @@ def write_arrival_plots(
         "weights": partial(draw_client_weights, stats=stats, target=target, effective=effective),
     }
     layout = [["schedule", "schedule"], ["staleness", "weights"]]
-    return save_panels(folder, title, panels, layout, height=8.4, height_ratios=[1.25, 1.0])
+    return save_plots_and_overview_grid(folder, title, panels, layout, height=8.4, height_ratios=[1.25, 1.0])
 
 
 def draw_job_timeline(axes: Axes, stats: ArrivalStatistics) -> None:
@@ -98,7 +105,7 @@ def draw_staleness(axes: Axes, histogram: Ids) -> None:
         axes.set_title(f"bin width: {width} steps", **NOTE_STYLE)
     if shares.any() and shares.max() > 100 * shares[shares > 0].min():
         axes.set_yscale("log")
-        set_plain_log_ticks(axes.yaxis)
+        label_log_axis_with_plain_numbers(axes.yaxis)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     add_horizontal_grid(axes)
 
@@ -115,7 +122,7 @@ def draw_client_weights(axes: Axes, stats: ArrivalStatistics, target: Vector, ef
         axes.scatter(seconds, effective[seen] / target[seen], size / 2, BLUE, label="effective weight")
     if len(seen) and seconds.max() > 10 * seconds.min() > 0:
         axes.set_xscale("log")
-        set_plain_log_ticks(axes.xaxis)
+        label_log_axis_with_plain_numbers(axes.xaxis)
     axes.set(xlabel="seconds per update", ylabel="relative to the target weight", title="Client weights")
     axes.set_ylim(bottom=min(0.0, axes.get_ylim()[0]))
     if unseen := int((stats.arrivals == 0).sum()):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Vector
-from fedsim.participation.buffered.jobs import Job, ServerStep
+from fedsim.participation.buffered.jobs import ServerStep, TrainingJob
 
 
 @dataclass(frozen=True, eq=False)
@@ -46,7 +46,9 @@ class RecordedSchedule:
         return replace(self, recorded_steps=tuple(map(drop, self.recorded_steps)))
 
 
-def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector) -> RecordedSchedule:
+def build_schedule_from_arrival_list(
+    arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector
+) -> RecordedSchedule:
     """Build an asynchronous server's schedule from the (client, model version) pairs in `server.arrivals`.
 
     A client starts training when its model version is created. The server steps as soon as all its clients are done.
@@ -57,17 +59,17 @@ def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], duratio
     durations : (N,) each client's seconds from dispatch to arrival.
 
     >>> import numpy as np
-    >>> schedule = build_listed_schedule([[(0, 0)], [(1, 0)], [(0, 1)]], np.array([1.0, 2.5]))
+    >>> schedule = build_schedule_from_arrival_list([[(0, 0)], [(1, 0)], [(0, 1)]], np.array([1.0, 2.5]))
     >>> [(step.time_s, step.cohort.staleness.tolist()) for step in schedule.recorded_steps]
     [(1.0, [0]), (2.5, [1]), (2.5, [1])]
     """
     times, repeats, number = [0.0], Counter[tuple[int, int]](), 0
-    dispatched: list[list[Job]] = [[] for _ in arrivals]
-    arrived: list[list[Job]] = [[] for _ in arrivals]
+    dispatched: list[list[TrainingJob]] = [[] for _ in arrivals]
+    arrived: list[list[TrainingJob]] = [[] for _ in arrivals]
     for step, pairs in enumerate(arrivals):
         times.append(max([times[-1], *(times[version] + float(durations[client]) for client, version in pairs)]))
         for client, version in pairs:
-            job = Job(number, client, version, repeats[client, version], times[version], times[-1])
+            job = TrainingJob(number, client, version, repeats[client, version], times[version], times[-1])
             repeats[client, version] += 1
             number += 1
             dispatched[version].append(job)

@@ -25,10 +25,10 @@ import numpy as np
 from fedsim.core import ParticipationProcess, ScenarioError, rng
 from fedsim.core.contracts import Vector
 from fedsim.participation.buffered.config import BufferedServer
-from fedsim.participation.buffered.jobs import DROP_REASONS, DropReason, Job, ServerStep
+from fedsim.participation.buffered.jobs import DROP_REASONS, DropReason, ServerStep, TrainingJob
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.faults import Faults
-from fedsim.participation.processes.full import FullProcess
+from fedsim.participation.processes.full import FullParticipationProcess
 
 DRAWS_PER_BLOCK = 1024
 """The number of training jobs whose random numbers are generated in one vectorized call."""
@@ -73,7 +73,7 @@ class _IdleClients:
 
     def __init__(self, process: ParticipationProcess) -> None:
         self._process = process
-        self.varies_by_round = not isinstance(process, FullProcess)
+        self.varies_by_round = not isinstance(process, FullParticipationProcess)
         self._busy: set[int] = set()
         self._load_available_clients(1)
 
@@ -88,12 +88,12 @@ class _IdleClients:
         self._pool, self.size = np.empty(len(available), np.int64), len(idle_ids)
         self._pool[: self.size] = idle_ids
 
-    def advance(self, round: int) -> None:
+    def advance_to_round(self, round: int) -> None:
         """Update the pool of idle clients to match client availability in a later round. Earlier rounds are ignored."""
         if self.varies_by_round and round > self.round:
             self._load_available_clients(round)
 
-    def take(self, uniform: float) -> int:
+    def take_random_client(self, uniform: float) -> int:
         """Pick an idle client with a uniform random number in [0, 1), mark the client as busy, and return its ID."""
         index = int(uniform * self.size)
         client: int = self._pool.item(index)
@@ -117,11 +117,11 @@ class _ArrivalSimulation:
         self._schedule, self._server = schedule, schedule.server
         self._idle = _IdleClients(schedule.process)
         self._draws = _draw_job_randomness(schedule.clock, schedule.faults)
-        self._running: list[tuple[float, int, Job]] = []
+        self._running: list[tuple[float, int, TrainingJob]] = []
         self._free_slots = self._server.concurrency or schedule.num_clients
         self._now = 0.0
         self._version = 0
-        self._dispatched: list[Job] = []
+        self._dispatched: list[TrainingJob] = []
         self._repeats: Counter[int] = Counter()
         self._failures: Counter[str] = Counter()
         self._max_failures = MAX_EVENTS_WITHOUT_UPDATE + self._free_slots
@@ -130,8 +130,8 @@ class _ArrivalSimulation:
         """Simulate client arrivals and yield a server step whenever the buffer is full."""
         size, limit = self._server.buffer or 1, self._server.max_staleness
         while True:
-            arrived: list[Job] = []
-            dropped: list[Job] = []
+            arrived: list[TrainingJob] = []
+            dropped: list[TrainingJob] = []
             while len(arrived) < size:
                 job = self._advance_to_next_job_end(len(arrived))
                 if job.loss or (limit is not None and self._version - job.version > limit):
@@ -149,14 +149,14 @@ class _ArrivalSimulation:
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
             self._dispatched, self._repeats = [], Counter()
 
-    def _advance_to_next_job_end(self, buffered: int) -> Job:
+    def _advance_to_next_job_end(self, buffered: int) -> TrainingJob:
         """Advance the simulated time until a client's training job ends, and return that job.
 
         Idle clients are started first, up to the asynchronous server's `concurrency` limit.
         """
         idle, round_s = self._idle, self._server.round_s
         if self._free_slots:
-            idle.advance(floor(self._now / round_s) + 1)
+            idle.advance_to_round(floor(self._now / round_s) + 1)
         while True:
             while self._free_slots and idle.size:
                 self._start_training_job()
@@ -167,21 +167,21 @@ class _ArrivalSimulation:
             if not self._running:
                 self._count_failure_to_fill_buffer("unavailable", buffered)
             self._now = max(self._now, next_round_s)
-            idle.advance(idle.round + 1)
+            idle.advance_to_round(idle.round + 1)
 
     def _start_training_job(self) -> None:
         number, uniform, factor, loss = next(self._draws)
-        client = self._idle.take(uniform)
+        client = self._idle.take_random_client(uniform)
         seconds, deadline_s = self._schedule.durations.item(client) * factor, self._schedule.clock.deadline_s
         if deadline_s is not None and seconds > deadline_s:
             seconds, loss = deadline_s, "deadline"
-        job = Job(number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss)
+        job = TrainingJob(number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss)
         self._repeats[client] += 1
         self._free_slots -= 1
         self._dispatched.append(job)
         heappush(self._running, (job.end_s, client, job))
 
-    def _release_client_and_slot(self, job: Job) -> None:
+    def _release_client_and_slot(self, job: TrainingJob) -> None:
         self._idle.release(job.client)
         self._free_slots += 1
 
@@ -211,7 +211,7 @@ def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator
     """
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)
-        uniforms = rng.draw_uniforms(rng.derive_key(clock.seed, "server.dispatch"), numbers)
+        uniforms = rng.draw_uniforms(rng.derive_rng_key(clock.seed, "server.dispatch"), numbers)
         losses = np.zeros(len(numbers), np.int64)
         if faults is not None:
             masks = faults.draw_faults(clock.seed, 0, numbers)  # Round 0 is not used by a synchronous run.

@@ -10,9 +10,9 @@ import numpy as np
 from fedsim.participation.buffered.jobs import (
     ArrivalSchedule,
     ScheduleCursor,
-    add_step_to_hash,
-    hash_arrivals,
-    list_clients,
+    add_server_step_to_schedule_hash,
+    hash_arrival_schedule,
+    list_client_ids_of_jobs,
 )
 from fedsim.participation.clock import RoundArrivals
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance, ScheduleHash
@@ -30,19 +30,19 @@ class BufferedParticipationSimulator(ParticipationSimulator):
         """The cursor that tracks the current server step and the clients that are still training."""
         return ScheduleCursor(self.schedule, self.max_staleness)
 
-    def compute_attendance(self, round: int) -> RoundAttendance:
+    def compute_round_attendance(self, round: int) -> RoundAttendance:
         """Return the clients that started training since the previous server step, and those that finished."""
-        step = self.cursor.move_to(round)
-        late = list_clients(tuple(job for job in step.dropped if job.loss in ("", "deadline")))
+        step = self.cursor.move_to_server_step(round)
+        late = list_client_ids_of_jobs(tuple(job for job in step.dropped if job.loss in ("", "deadline")))
         arrivals = RoundArrivals(
             step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_step_time_s
         )
-        return RoundAttendance(round, np.sort(list_clients(step.dispatched)), arrivals, self.model_bytes)
+        return RoundAttendance(round, np.sort(list_client_ids_of_jobs(step.dispatched)), arrivals, self.model_bytes)
 
     def compute_running_hash(self, rounds: int) -> ScheduleHash:
         """Return a running hash of the client arrivals in the first `rounds` server steps."""
-        return hash_arrivals(self.schedule, rounds)
+        return hash_arrival_schedule(self.schedule, rounds)
 
-    def add_to_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
+    def add_round_to_schedule_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
         """Add the client arrivals of one server step to the running hash of the schedule."""
-        add_step_to_hash(running, self.cursor.move_to(attendance.round))
+        add_server_step_to_schedule_hash(running, self.cursor.move_to_server_step(attendance.round))

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation.buffered.jobs import ServerStep, list_clients
+from fedsim.participation.buffered.jobs import ServerStep, list_client_ids_of_jobs
 
 NUM_JOBS_TO_PLOT = 400
 """The timeline plot shows the first server steps, until they contain this many training jobs."""
@@ -37,13 +37,13 @@ class ArrivalStatistics:
     first_steps: tuple[ServerStep, ...]
 
 
-def count_arrivals(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStatistics:
+def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) -> ArrivalStatistics:
     """Count the client updates, training time and staleness over one or more asynchronous server steps."""
     arrivals, busy_s, staleness = np.zeros(num_clients, np.int64), np.zeros(num_clients), np.zeros(1, np.int64)
     first: list[ServerStep] = []
     dropped = jobs = 0
     for step in steps:
-        clients = list_clients(step.arrived)
+        clients = list_client_ids_of_jobs(step.arrived)
         np.add.at(arrivals, clients, 1)
         np.add.at(busy_s, clients, [job.end_s - job.start_s for job in step.arrived])
         if (longest := int(step.cohort.staleness.max(initial=0))) >= len(staleness):
@@ -70,7 +70,7 @@ def summarize_staleness(histogram: Ids) -> dict[str, Any]:
     return {"mean": mean, "percentiles": np.searchsorted(np.cumsum(histogram), ranks).tolist()}
 
 
-def describe_arrivals(stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
+def arrival_statistics_to_dict(stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> dict[str, Any]:
     """Return the statistics of an asynchronous schedule as a dict for participation.json.
 
     `target` holds each client's weight in the objective, and `effective` the weight that its updates actually get.
@@ -90,7 +90,7 @@ def describe_arrivals(stats: ArrivalStatistics, target: Vector, effective: Vecto
     }
 
 
-def build_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def build_arrival_totals_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
     rows = [
         ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),

@@ -13,7 +13,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import derive_key, draw_uniforms
+from fedsim.core.rng import derive_rng_key, draw_uniforms
 from fedsim.participation import periodicity
 
 UNKNOWN_PROBABILITIES_MESSAGE = (
@@ -34,15 +34,15 @@ class Modulation(ABC):
     """The number of rounds after which the participation probabilities repeat."""
 
     @abstractmethod
-    def compute_factor(self, round: int) -> float:
+    def compute_probability_multiplier(self, round: int) -> float:
         """Return the factor in (0, 1] that multiplies the participation probabilities in a round (counted from 1)."""
 
-    def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
+    def compute_client_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
         """Return the probability that an available client still takes part in a round, as one number or one per client.
 
         Dropping the other clients at random makes the participation probabilities vary over time.
         """
-        return self.compute_factor(round)
+        return self.compute_probability_multiplier(round)
 
     @property
     def needs_probabilities(self) -> bool:
@@ -51,7 +51,9 @@ class Modulation(ABC):
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
         """Return each client's time-varying participation probability, averaged over one period of the pattern."""
-        return np.asarray(probabilities * np.mean([self.compute_factor(t) for t in range(1, self.period + 1)]))
+        return np.asarray(
+            probabilities * np.mean([self.compute_probability_multiplier(t) for t in range(1, self.period + 1)])
+        )
 
     def find_probability_problems(self, probabilities: Vector | None) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if this time-varying pattern cannot be applied to the clients' probabilities.
@@ -70,7 +72,7 @@ class Modulation(ABC):
             total = f"{len(never)} of {len(probabilities)} clients could never participate"
             yield "modulate.cutoff", f"{example}, and {total}; lower the cutoff, or raise the probabilities"
 
-    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> ModulatedProcess:
+    def apply_to(self, process: ParticipationProcess, world: EnvironmentInfo) -> TimeVaryingProcess:
         """Wrap a participation process so that its participation probabilities vary over time.
 
         Raises
@@ -79,11 +81,11 @@ class Modulation(ABC):
         """
         for key, message in self.find_probability_problems(process.probabilities):
             raise ScenarioError(f"participation.{key}: {message}")
-        return ModulatedProcess(world.seed, process, self)
+        return TimeVaryingProcess(world.seed, process, self)
 
 
 @dataclass(frozen=True, eq=False)
-class ModulatedProcess:
+class TimeVaryingProcess:
     """Makes participation vary over time by dropping clients at random from the cohorts of another process.
 
     If client i should have the probability p_i(t) <= p_i in round t, it is kept with probability p_i(t) / p_i. This
@@ -102,9 +104,9 @@ class ModulatedProcess:
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's participants, after randomly dropping clients to vary participation over time."""
         available = self.inner.cohort(round)
-        keep_probability = self.modulation.compute_keep_probability(self._unmodulated_probabilities, round)
+        keep_probability = self.modulation.compute_client_keep_probability(self._unmodulated_probabilities, round)
         # Each draw is derived from the client's ID, so that it does not depend on the other available clients.
-        numbers = draw_uniforms(derive_key(self.seed, "participation.modulate", round), available)
+        numbers = draw_uniforms(derive_rng_key(self.seed, "participation.modulate", round), available)
         available = available[
             numbers < (keep_probability if np.ndim(keep_probability) == 0 else keep_probability[available])
         ]
@@ -128,7 +130,9 @@ class ModulatedProcess:
         return (
             None
             if base is None
-            else np.asarray(base * self.modulation.compute_keep_probability(self._unmodulated_probabilities, round))
+            else np.asarray(
+                base * self.modulation.compute_client_keep_probability(self._unmodulated_probabilities, round)
+            )
         )
 
     @cached_property
@@ -141,5 +145,7 @@ class ModulatedProcess:
         if self._unmodulated_probabilities is None:
             return None
         closed_form = self.modulation.compute_mean_probabilities(self._unmodulated_probabilities)
-        independent = periodicity.are_periods_independent([periodicity.get_period(self.inner), self.modulation.period])
+        independent = periodicity.are_periodic_patterns_uncorrelated(
+            [periodicity.get_period(self.inner), self.modulation.period]
+        )
         return closed_form if independent else periodicity.compute_mean_probabilities(self, closed_form)

@@ -27,17 +27,17 @@ class Interleaved(Modulation):
     cutoff: Annotated[float, Gt(0), Lt(1)] = 0.1
     """A client is unavailable in the rounds in which its participation probability falls below this value."""
 
-    def compute_factor(self, round: int) -> float:
+    def compute_probability_multiplier(self, round: int) -> float:
         """Return the sinusoidal factor that multiplies the participation probabilities in a round."""
-        return Sine(period=self.period, amplitude=self.amplitude).compute_factor(round)
+        return Sine(period=self.period, amplitude=self.amplitude).compute_probability_multiplier(round)
 
-    def compute_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
+    def compute_client_keep_probability(self, probabilities: Vector | None, round: int) -> Any:
         """Return the probability that each available client still takes part in a round, following a sine wave.
 
         It is 0 for a client whose participation probability times the sine wave is below `cutoff`.
         """
         assert probabilities is not None, "checked when the process is built"
-        factor = self.compute_factor(round)
+        factor = self.compute_probability_multiplier(round)
         return np.where(probabilities * factor < self.cutoff, 0.0, factor)
 
     @property
@@ -52,5 +52,5 @@ class Interleaved(Modulation):
         """
         total = np.zeros(len(probabilities))
         for t in range(1, self.period + 1):
-            total += probabilities * self.compute_keep_probability(probabilities, t)
+            total += probabilities * self.compute_client_keep_probability(probabilities, t)
         return np.asarray(total / self.period)

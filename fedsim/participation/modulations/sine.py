@@ -22,7 +22,7 @@ class Sine(Modulation):
     NeurIPS 2024 (FedAWE), section 7, where t counts from 0. It swings between p_i and p_i (1 - 2 amplitude), and its
     mean over a period is p_i (1 - amplitude).
 
-    >>> [round(Sine(period=4, amplitude=0.25).compute_factor(t), 12) for t in (1, 2, 3, 4)]
+    >>> [round(Sine(period=4, amplitude=0.25).compute_probability_multiplier(t), 12) for t in (1, 2, 3, 4)]
     [1.0, 0.75, 0.5, 0.75]
     """
 
@@ -30,7 +30,7 @@ class Sine(Modulation):
     amplitude: Annotated[float, Gt(0), Le(0.5)] = 0.3
     """The amplitude of the sine wave, as a fraction of each client's participation probability."""
 
-    def compute_factor(self, round: int) -> float:
+    def compute_probability_multiplier(self, round: int) -> float:
         """Return the sinusoidal factor that multiplies the participation probabilities in a round."""
         # Take the modulus first, so that every period gives bitwise identical factors.
         return 1.0 - self.amplitude * (1.0 - sin(2 * pi * (round % self.period) / self.period))

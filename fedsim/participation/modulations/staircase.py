@@ -18,7 +18,7 @@ class Staircase(Modulation):
 
     Xiang et al. (FedAWE), NeurIPS 2024, section 7; in their code the period is 20 and low 0.4.
 
-    >>> [Staircase(period=4, low=0.5).compute_factor(t) for t in (1, 2, 3, 4, 5)]
+    >>> [Staircase(period=4, low=0.5).compute_probability_multiplier(t) for t in (1, 2, 3, 4, 5)]
     [1.0, 1.0, 0.5, 0.5, 1.0]
     """
 
@@ -26,6 +26,6 @@ class Staircase(Modulation):
     low: Annotated[float, Gt(0), Le(1)] = 0.4
     """The factor that multiplies the participation probabilities in the second half of each period."""
 
-    def compute_factor(self, round: int) -> float:
+    def compute_probability_multiplier(self, round: int) -> float:
         """Return the factor for the participation probabilities: 1 in the first half of a period, and then `low`."""
         return 1.0 if 2 * ((round - 1) % self.period) < self.period else self.low

@@ -13,12 +13,12 @@ from annotated_types import MinLen
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation, build_child_environment, prefix_problems
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
 from fedsim.participation.processes import AnyParticipation
 
 
 @dataclass(frozen=True)
-class AllOfProcess:
+class IntersectionProcess:
     """A participation process that includes a client only if each of several independent processes includes it."""
 
     num_clients: int
@@ -49,13 +49,16 @@ class AllOfProcess:
         It is usually the product of the probabilities. If the processes have periods that are not coprime, the rounds
         in which they overlap are counted instead. The result is None if counting would take too long.
         """
-        if periodicity.are_periods_independent([periodicity.get_period(part) for part in self.parts]):
+        if periodicity.are_periodic_patterns_uncorrelated([periodicity.get_period(part) for part in self.parts]):
             return _multiply_known_probabilities([part.probabilities for part in self.parts])
         varying = tuple(part for part in self.parts if periodicity.get_period(part) != 1)
         closed_form = _multiply_known_probabilities([part.probabilities for part in varying])
         constant = [part.probabilities for part in self.parts if periodicity.get_period(part) == 1]
         return _multiply_known_probabilities(
-            [periodicity.compute_mean_probabilities(AllOfProcess(self.num_clients, varying), closed_form), *constant]
+            [
+                periodicity.compute_mean_probabilities(IntersectionProcess(self.num_clients, varying), closed_form),
+                *constant,
+            ]
         )
 
 
@@ -76,38 +79,38 @@ class AllOf(Participation):
     processes: Annotated[tuple[AnyParticipation, ...], MinLen(1)]
     """The participation processes to combine. Each one covers all clients."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> AllOfProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> IntersectionProcess:
         """Build the process that intersects the cohorts of the listed participation processes."""
         self.raise_if_invalid(world)
         parts = (
             config.process(inner)
-            for config, inner in zip(self.processes, self.build_child_environments(world), strict=True)
+            for config, inner in zip(self.processes, self.build_environment_per_process(world), strict=True)
         )
-        return AllOfProcess(world.num_clients, tuple(parts))
+        return IntersectionProcess(world.num_clients, tuple(parts))
 
-    def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
+    def build_environment_per_process(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the run settings for each participation process listed under `all_of`.
 
         All processes get the same clients but different seeds, so that they are independent.
         """
-        return [build_child_environment(world, k) for k in range(len(self.processes))]
+        return [build_nested_process_environment(world, k) for k in range(len(self.processes))]
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for invalid options of the combined participation processes."""
         if not self.processes:
             yield "processes", "needs at least one process to combine, such as `{kind: bernoulli, probabilities: 0.5}`"
         for k, config in enumerate(self.processes):
-            yield from prefix_problems(f"processes.{k}", config.find_problems())
+            yield from prefix_error_keys(f"processes.{k}", config.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a participation process under `all_of` does not fit the number of clients."""
         for k, config in enumerate(self.processes):
-            yield from prefix_problems(f"processes.{k}", config.find_population_problems(world))
+            yield from prefix_error_keys(f"processes.{k}", config.find_client_count_problems(world))
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if a participation process under `all_of` never selects any client, and None otherwise."""
         reasons = (
             part.explain_no_participants(inner, rounds)
-            for part, inner in zip(self.processes, self.build_child_environments(world), strict=True)
+            for part, inner in zip(self.processes, self.build_environment_per_process(world), strict=True)
         )
         return next((reason for reason in reasons if reason is not None), None)

@@ -10,7 +10,7 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import BernoulliThresholds, draw_round_uniforms
+from fedsim.core.rng import BernoulliThresholds, draw_uniform_per_client
 from fedsim.participation.config import ParticipationWithProbabilities
 from fedsim.participation.distributions import (
     Probabilities,
@@ -35,7 +35,7 @@ class BernoulliProcess:
         return len(self.probabilities)
 
     @cached_property
-    def thresholds(self) -> BernoulliThresholds:
+    def sampling_thresholds(self) -> BernoulliThresholds:
         """The participation probabilities as thresholds: a client takes part if its random number is below its own.
 
         Comparing raw random numbers with thresholds is faster than converting them to floats.
@@ -44,8 +44,8 @@ class BernoulliProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's participants, chosen by one independent Bernoulli draw per client."""
-        draws = draw_round_uniforms(self.seed, "participation.bernoulli", round, len(self.probabilities))
-        return np.flatnonzero(draws.is_below(self.thresholds)).astype(np.int64)
+        draws = draw_uniform_per_client(self.seed, "participation.bernoulli", round, len(self.probabilities))
+        return np.flatnonzero(draws.is_below_probability(self.sampling_thresholds)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +57,7 @@ class Bernoulli(ParticipationWithProbabilities):
     """The probability that a client takes part in a round: a number in (0, 1], a list with one entry per client, or a
     distribution (`law:`)."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> BernoulliProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> BernoulliProcess:
         """Build the process that samples each client independently in each round."""
         self.raise_if_invalid(world)
         return BernoulliProcess(world.seed, resolve_probabilities(self.probabilities, world))

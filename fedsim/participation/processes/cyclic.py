@@ -78,7 +78,7 @@ class Cyclic(ParticipationWithProbabilities):
     """Where each client's window of availability starts: anywhere in the period (`uniform`), so that it ends before the
     period's last round (`inactive`), or right after the previous group's window (`turns`)."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> CyclicProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> CyclicProcess:
         """Draw the start of each client's window of availability, and build the periodic process."""
         self.raise_if_invalid(world)
         window = np.maximum(1, np.rint(self.period * resolve_probabilities(self.probabilities, world))).astype(np.int32)

@@ -13,7 +13,7 @@ from fedsim.participation.config import Participation
 
 
 @dataclass(frozen=True)
-class FullProcess:
+class FullParticipationProcess:
     """A participation process that includes all clients in every round."""
 
     num_clients: int
@@ -35,6 +35,6 @@ class Full(Participation):
 
     kind: Literal["full"] = "full"
 
-    def build_base_process(self, world: EnvironmentInfo) -> FullProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> FullParticipationProcess:
         """Build the process that includes all clients in every round."""
-        return FullProcess(world.num_clients)
+        return FullParticipationProcess(world.num_clients)

@@ -13,12 +13,12 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation, build_child_environment, prefix_problems
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
 from fedsim.participation.processes import AnyParticipation
 
 
 @dataclass(frozen=True, kw_only=True)
-class Group:
+class ClientGroup:
     """A group of clients with its own participation process, which can join the run late or leave it early.
 
     Groups get consecutive client ids in the order in which they are listed. A group's process numbers its clients from
@@ -43,13 +43,13 @@ class Group:
 
 
 @dataclass(frozen=True)
-class GroupsProcess:
+class ClientGroupsProcess:
     """Combines the participants of several groups of clients, each of which has its own participation process.
 
     Group k has the client IDs from group_boundaries[k] to group_boundaries[k + 1] - 1.
     """
 
-    groups: tuple[Group, ...]
+    groups: tuple[ClientGroup, ...]
     parts: tuple[ParticipationProcess, ...]
     group_boundaries: tuple[int, ...]
 
@@ -108,25 +108,25 @@ class Groups(Participation):
     """
 
     kind: Literal["groups"] = "groups"
-    groups: Annotated[tuple[Group, ...], MinLen(1)]
+    groups: Annotated[tuple[ClientGroup, ...], MinLen(1)]
     """The groups of clients. The first group gets the lowest client IDs."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> GroupsProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> ClientGroupsProcess:
         """Build each group's participation process, and combine them into one process for all clients."""
         self.raise_if_invalid(world)
-        starts = self.compute_group_boundaries(world.num_clients)
+        starts = self.compute_client_id_boundaries(world.num_clients)
         parts = tuple(
             group.process.process(inner)
-            for group, inner in zip(self.groups, self.build_child_environments(world), strict=True)
+            for group, inner in zip(self.groups, self.build_environment_per_group(world), strict=True)
         )
-        return GroupsProcess(self.groups, parts, starts)
+        return ClientGroupsProcess(self.groups, parts, starts)
 
-    def compute_group_boundaries(self, num_clients: int) -> tuple[int, ...]:
+    def compute_client_id_boundaries(self, num_clients: int) -> tuple[int, ...]:
         """Return the first client ID of each group, followed by the total number of clients.
 
         >>> from fedsim.participation.processes.full import Full
-        >>> config = Groups(groups=(Group(share=0.25, process=Full()), Group(process=Full())))
-        >>> config.compute_group_boundaries(10)
+        >>> config = Groups(groups=(ClientGroup(share=0.25, process=Full()), ClientGroup(process=Full())))
+        >>> config.compute_client_id_boundaries(10)
         (0, 2, 10)
         """
         by_size = any(group.size is not None for group in self.groups)
@@ -156,13 +156,13 @@ class Groups(Participation):
         for k, group in enumerate(self.groups):
             if group.leaves_at is not None and group.leaves_at <= group.joins_at:
                 yield f"groups.{k}.leaves_at", f"must come after joins_at ({group.joins_at}), got {group.leaves_at}"
-            yield from prefix_problems(f"groups.{k}.process", group.process.find_problems())
+            yield from prefix_error_keys(f"groups.{k}.process", group.process.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the groups and their processes do not match the number of clients."""
         if any(True for _ in self.find_problems()):
             return
-        starts = self.compute_group_boundaries(world.num_clients)
+        starts = self.compute_client_id_boundaries(world.num_clients)
         if starts[-1] != world.num_clients:
             yield "groups", f"the sizes add up to {starts[-1]}, but there are {world.num_clients} clients"
             return
@@ -173,8 +173,9 @@ class Groups(Participation):
                     f"this group gets none of the {world.num_clients} clients; change the shares or sizes",
                 )
                 continue
-            yield from prefix_problems(
-                f"groups.{k}.process", group.process.find_population_problems(self.build_child_environments(world)[k])
+            yield from prefix_error_keys(
+                f"groups.{k}.process",
+                group.process.find_client_count_problems(self.build_environment_per_group(world)[k]),
             )
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
@@ -182,15 +183,16 @@ class Groups(Participation):
         late = [group.joins_at for group in self.groups if group.joins_at > rounds]
         if len(late) == len(self.groups):
             return f"the first group joins in round {min(late)}, after the last round {rounds}: lower joins_at"
-        pairs = zip(self.groups, self.build_child_environments(world), strict=True)
+        pairs = zip(self.groups, self.build_environment_per_group(world), strict=True)
         reasons = [
             group.process.explain_no_participants(inner, rounds) for group, inner in pairs if group.joins_at <= rounds
         ]
         return None if None in reasons else reasons[0]
 
-    def build_child_environments(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
+    def build_environment_per_group(self, world: EnvironmentInfo) -> list[EnvironmentInfo]:
         """Return the random seed and the subset of clients for each client group's own participation process."""
-        starts = self.compute_group_boundaries(world.num_clients)
+        starts = self.compute_client_id_boundaries(world.num_clients)
         return [
-            build_child_environment(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))
+            build_nested_process_environment(world, k, starts[k], starts[k + 1] - starts[k])
+            for k in range(len(self.groups))
         ]

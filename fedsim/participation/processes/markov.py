@@ -10,7 +10,7 @@ from annotated_types import Gt, Le
 
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import BernoulliThresholds, Mask, draw_round_uniforms
+from fedsim.core.rng import BernoulliThresholds, Mask, draw_uniform_per_client
 from fedsim.participation.config import ParticipationWithProbabilities
 from fedsim.participation.distributions import (
     Probabilities,
@@ -35,7 +35,7 @@ class MarkovProcess:
         self.period = None if ((p_return == 1) & (p_leave == 1)).any() else 1
         self._return = BernoulliThresholds.from_probabilities(p_return)
         self._stay = BernoulliThresholds.from_probabilities(1.0 - p_leave)
-        start = draw_round_uniforms(seed, "participation.markov.start", 1, len(probabilities)).is_below(
+        start = draw_uniform_per_client(seed, "participation.markov.start", 1, len(probabilities)).is_below_probability(
             BernoulliThresholds.from_probabilities(probabilities)
         )
         self._start: tuple[int, Mask] = (1, start)
@@ -66,8 +66,8 @@ class MarkovProcess:
 
         The first result applies if the client was absent in the previous round, and the second if it was present.
         """
-        numbers = draw_round_uniforms(self.seed, "participation.markov", round, self.num_clients)
-        return numbers.is_below(self._return), numbers.is_below(self._stay)
+        numbers = draw_uniform_per_client(self.seed, "participation.markov", round, self.num_clients)
+        return numbers.is_below_probability(self._return), numbers.is_below_probability(self._stay)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,7 +87,7 @@ class Markov(ParticipationWithProbabilities):
     activation: Annotated[float, Gt(0), Le(1)] = 0.05
     """The probability that an unavailable client becomes available in the next round."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> MarkovProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> MarkovProcess:
         """Build the process that simulates one Markov chain of availability per client."""
         self.raise_if_invalid(world)
         probabilities = resolve_probabilities(self.probabilities, world)

@@ -11,7 +11,7 @@ from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import BernoulliThresholds, derive_key, draw_round_uniforms, draw_uniforms
+from fedsim.core.rng import BernoulliThresholds, derive_rng_key, draw_uniform_per_client, draw_uniforms
 from fedsim.participation.config import Participation
 
 _ROUND_OFFSET = 2**40  # Outages can begin before round 1, but random keys must not be negative.
@@ -35,14 +35,14 @@ class OutageProcess:
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that are not affected by any outage in a round."""
         starts = np.arange(round - self.duration + 1, round + 1)
-        begins = draw_uniforms(derive_key(self.seed, "participation.outage"), starts + _ROUND_OFFSET) < self.rate
+        begins = draw_uniforms(derive_rng_key(self.seed, "participation.outage"), starts + _ROUND_OFFSET) < self.rate
         available = np.ones(self.num_clients, bool)
         hit = BernoulliThresholds.from_probabilities(self.share)
         for start in starts[begins].tolist():
             # The draw depends on the outage's first round, so that the same clients stay away until it ends.
-            available &= ~draw_round_uniforms(
+            available &= ~draw_uniform_per_client(
                 self.seed, "participation.outage.group", start, self.num_clients
-            ).is_below(hit)
+            ).is_below_probability(hit)
         return np.flatnonzero(available).astype(np.int64)
 
     @property
@@ -68,7 +68,7 @@ class Outage(Participation):
     share: Annotated[float, Gt(0), Le(1)] = 0.2
     """The expected fraction of the clients that one outage affects."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> OutageProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> OutageProcess:
         """Build the process that simulates random outages of groups of clients."""
         self.raise_if_invalid(world)
         return OutageProcess(world.seed, world.num_clients, self.rate, self.duration, self.share)

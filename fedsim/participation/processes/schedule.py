@@ -43,7 +43,9 @@ class ScheduleFileProcess:
 
     def cohort(self, round: int) -> Ids:
         """Read the IDs of a round's participants from the schedule file."""
-        return np.flatnonzero(np.unpackbits(self.saved.get_round_bits(round), count=self.num_clients)).astype(np.int64)
+        return np.flatnonzero(
+            np.unpackbits(self.saved.get_round_participant_bitmask(round), count=self.num_clients)
+        ).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +59,7 @@ class Schedule(Participation):
     """An .npz file with the participants of each round, as `fedsim schedule` writes it. The path is relative to the
     scenario file."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> ParticipationProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read_schedule_file(world)

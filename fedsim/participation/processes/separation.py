@@ -12,11 +12,11 @@ from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.participation import periodicity
-from fedsim.participation.config import Participation, build_child_environment, prefix_problems
+from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
 from fedsim.participation.processes import AnyParticipation
-from fedsim.participation.processes.full import Full, FullProcess
+from fedsim.participation.processes.full import Full, FullParticipationProcess
 from fedsim.participation.select import sample_clients
 
 ESTIMATION_ROUNDS = 4096
@@ -27,7 +27,7 @@ FULL_PARTICIPATION = Full()
 
 
 @dataclass(eq=False)
-class SeparationProcess:
+class MinSeparationProcess:
     """Samples `size` available clients per round, with at least `rounds` rounds between a client's participations.
 
     The process stores the last round in which each client took part. Requesting rounds in order is fast. An earlier
@@ -77,7 +77,7 @@ class SeparationProcess:
         If every client takes part again as soon as the minimum gap (`rounds`) allows, the period equals that gap. It is
         1 if the probabilities are the same in every round.
         """
-        if isinstance(self.inner, FullProcess):
+        if isinstance(self.inner, FullParticipationProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
         return 1 if periodicity.get_period(self.inner) == 1 and may_stay_away else None
@@ -102,7 +102,7 @@ class SeparationProcess:
         ESTIMATION_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never
         took part in that simulation.
         """
-        if isinstance(self.inner, FullProcess):
+        if isinstance(self.inner, FullParticipationProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
         assert self.estimation_process is not None, "it is set whenever there is no closed form"
         counts = np.zeros(self.num_clients)
@@ -129,30 +129,32 @@ class Separation(Participation):
     of: AnyParticipation = FULL_PARTICIPATION
     """The participation process that decides which clients are available. By default, all clients are."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> SeparationProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> MinSeparationProcess:
         """Build the process that enforces a minimum number of rounds between two participations of a client."""
         self.raise_if_invalid(world)
-        inner = self.of.process(build_child_environment(world, 0))
-        if isinstance(inner, FullProcess):
-            return SeparationProcess(world.seed, inner, self.rounds, self.size)
-        other_seed = derive_key(world.seed, "participation.separation.frequencies")
+        inner = self.of.process(build_nested_process_environment(world, 0))
+        if isinstance(inner, FullParticipationProcess):
+            return MinSeparationProcess(world.seed, inner, self.rounds, self.size)
+        other_seed = derive_rng_key(world.seed, "participation.separation.frequencies")
         # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
-        estimator = SeparationProcess(other_seed, inner, self.rounds, self.size)
+        estimator = MinSeparationProcess(other_seed, inner, self.rounds, self.size)
         # A second instance of the inner process, because processes are fast only when rounds are requested in order.
-        return SeparationProcess(
-            world.seed, self.of.process(build_child_environment(world, 0)), self.rounds, self.size, estimator
+        return MinSeparationProcess(
+            world.seed, self.of.process(build_nested_process_environment(world, 0)), self.rounds, self.size, estimator
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the process that decides which clients are available (`of`) is invalid."""
-        yield from prefix_problems("of", self.of.find_problems())
+        yield from prefix_error_keys("of", self.of.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the cohort size or availability options do not fit the number of clients."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
-        yield from prefix_problems("of", self.of.find_population_problems(build_child_environment(world, 0)))
+        yield from prefix_error_keys(
+            "of", self.of.find_client_count_problems(build_nested_process_environment(world, 0))
+        )
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if no client is ever available to be sampled, and None otherwise."""
-        return self.of.explain_no_participants(build_child_environment(world, 0), rounds)
+        return self.of.explain_no_participants(build_nested_process_environment(world, 0), rounds)

@@ -88,7 +88,7 @@ class Trace(Participation):
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> TraceProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> TraceProcess:
         """Read the availability trace and build its process. Raise ScenarioError with the line of each invalid row."""
         path = resolve_path(self.file, world.folder)
         if fedscale.is_pickled(path):
@@ -104,24 +104,26 @@ class Trace(Participation):
         length = float(end.max()) - begin if self.length_s is None else self.length_s
         problems = [
             *find_unknown_clients(table, world.num_clients),
-            *table.build_row_problems(start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"),
-            *table.build_row_problems(
+            *table.build_invalid_row_errors(
+                start < 0, "start_s", lambda row: f"must be at least 0, got {start[row]:g}"
+            ),
+            *table.build_invalid_row_errors(
                 end <= start, "end_s", lambda row: f"must come after start_s ({start[row]:g}), got {end[row]:g}"
             ),
         ]
         if self.cycle:
-            problems += table.build_row_problems(
+            problems += table.build_invalid_row_errors(
                 end - begin > length,
                 "end_s",
                 lambda row: f"must not exceed length_s ({length:g}), got {end[row] - begin:g}",
             )
-        table.raise_problems(problems)
+        table.raise_if_rows_invalid(problems)
         return self._build_process(world, begin, length, clients.astype(np.int64), start, end)
 
     def _build_process(
         self, world: EnvironmentInfo, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
     ) -> TraceProcess:
-        owners, start, end = merge_windows(owners, start, end)
+        owners, start, end = merge_availability_windows(owners, start, end)
         ids, first = np.unique(owners, return_index=True)
         bounds = np.append(first, len(owners)).astype(np.int64)
         clock = self.round_s, self.offset_s, begin, length, self.cycle
@@ -130,13 +132,13 @@ class Trace(Participation):
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each error in the availability trace file."""
         try:
-            self.build_base_process(world)
+            self.build_unmodified_process(world)
         except ScenarioError as error:
             yield from (("file", line) for line in str(error).splitlines())
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
-        process = self.build_base_process(world)
+        process = self.build_unmodified_process(world)
         last_round_s = self.offset_s + (rounds - 1) * self.round_s
         if rounds > _MAX_CHECKED_ROUNDS:
             return None
@@ -164,10 +166,10 @@ _MAX_CHECKED_ROUNDS = 1_000_000
 """Runs with more rounds than this skip the check that at least one client is ever available."""
 
 
-def merge_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
+def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
     """Sort availability windows by client and time, and merge a client's windows that touch or overlap.
 
-    >>> [a.tolist() for a in merge_windows(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
+    >>> [a.tolist() for a in merge_availability_windows(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
     """
     order = np.lexsort((start, clients))

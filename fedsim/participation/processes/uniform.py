@@ -59,7 +59,7 @@ class Uniform(Participation):
     size: Annotated[int, Ge(1)]
     """The number of clients to sample in each round."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> UniformProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> UniformProcess:
         """Build the process that samples a fixed number of clients uniformly in each round."""
         self.raise_if_invalid(world)
         return UniformProcess(world.seed, world.num_clients, self.size)

@@ -35,7 +35,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
-from fedsim.participation.config import Participation, prefix_problems
+from fedsim.participation.config import Participation, prefix_error_keys
 
 STEPS_PER_BLOCK = 1024
 """The number of random-walk steps whose random numbers are generated at once. The state before each such block is
@@ -44,7 +44,7 @@ MIN_VISIT_FREQUENCY = np.finfo(np.float64).tiny
 """The lower bound for a client's visit frequency, which would otherwise underflow to zero."""
 
 
-class WalkTransitions:
+class RandomWalkTransitions:
     """The transition probabilities of a random walk on a graph that avoids often visited clients."""
 
     def __init__(self, graph: Graph, alpha: float) -> None:
@@ -76,7 +76,7 @@ class WalkTransitions:
         row: Vector = weights / weights.sum(axis=-1, keepdims=True)
         return row
 
-    def move_tokens(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
+    def move_walkers(self, x: Vector, positions: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
         """Move each random walker (token) one step on the graph of clients, and return the clients that they reach.
 
         Each token uses one of the given uniform random numbers.
@@ -88,7 +88,7 @@ class WalkTransitions:
         return np.take_along_axis(self.neighbors[positions], step[..., None], axis=-1)[..., 0]
 
 
-class WalkProcess:
+class RandomWalkProcess:
     """A participation process in which tokens walk over a graph of clients, and the clients with a token train.
 
     A round is computed from the nearest earlier round whose state is cached.
@@ -96,7 +96,7 @@ class WalkProcess:
 
     probabilities: None = None
 
-    def __init__(self, seed: int, steps: WalkTransitions, tokens: int, gamma: float) -> None:
+    def __init__(self, seed: int, steps: RandomWalkTransitions, tokens: int, gamma: float) -> None:
         self.seed, self.tokens, self.gamma = seed, tokens, gamma
         self._steps = steps
         count = len(steps.base_probabilities)
@@ -112,9 +112,9 @@ class WalkProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of the clients that the random walk visits in a round."""
-        return np.unique(self.get_state(round)[1])
+        return np.unique(self.get_visits_and_positions(round)[1])
 
-    def get_state(self, round: int) -> tuple[Vector, Ids]:
+    def get_visits_and_positions(self, round: int) -> tuple[Vector, Ids]:
         """Return how often the random walks have visited each client after a round, and the clients where they are.
 
         The visits are given as frequencies. Round 0 gives the initial state.
@@ -125,7 +125,7 @@ class WalkProcess:
             cached_round, x, positions = self._cache
         x = x.copy()
         for step in range(cached_round + 1, round + 1):
-            positions = self._steps.move_tokens(
+            positions = self._steps.move_walkers(
                 np.broadcast_to(x, (self.tokens, len(x))), positions, self._draw_uniform_per_walker(step)
             )
             rate = (step + 1.0) ** -self.gamma
@@ -167,10 +167,12 @@ class Walk(Participation):
     """How long the random walk remembers past visits. Step n updates the visit frequencies at the rate (n + 1)^-gamma,
     so 1 weights all visits equally."""
 
-    def build_base_process(self, world: EnvironmentInfo) -> WalkProcess:
+    def build_unmodified_process(self, world: EnvironmentInfo) -> RandomWalkProcess:
         """Build the graph of clients and the random walk on it."""
         self.raise_if_invalid(world)
-        return WalkProcess(world.seed, WalkTransitions(self._build_graph(world), self.alpha), self.tokens, self.gamma)
+        return RandomWalkProcess(
+            world.seed, RandomWalkTransitions(self._build_graph(world), self.alpha), self.tokens, self.gamma
+        )
 
     @property
     def has_one_client_per_round(self) -> bool:
@@ -185,14 +187,14 @@ class Walk(Participation):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the client graph of the random walk is invalid or changes between rounds."""
-        yield from prefix_problems("topology", self.topology.find_problems())
+        yield from prefix_error_keys("topology", self.topology.find_problems())
         if self.topology.is_time_varying:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if the random walk's graph is disconnected or its options need more clients."""
-        problems = [*prefix_problems("topology", self.topology.find_problems_in(world))]
+        problems = [*prefix_error_keys("topology", self.topology.find_problems_in(world))]
         yield from problems
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"

@@ -26,11 +26,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ParticipationProcess, ScenarioError
-from fedsim.core.config.inputs import FileSignature, read_signature
+from fedsim.core.config.inputs import FileSignature, read_file_size_and_timestamps
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
-from fedsim.system.files import TEMPORARY_SUFFIX, reporting_disk_errors, sync_folder
+from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_errors
 
 SCHEDULE_FORMAT = VersionedFormat("schedule")
 _BLOCK_BYTES = 4 * 2**20
@@ -52,7 +52,7 @@ class SavedSchedule:
     path: Path
     signature: FileSignature
 
-    def get_round_bits(self, round: int) -> npt.NDArray[np.uint8]:
+    def get_round_participant_bitmask(self, round: int) -> npt.NDArray[np.uint8]:
         """Return a round's participants as a bit mask with one bit per client. The schedule repeats at its end.
 
         Raises
@@ -65,7 +65,7 @@ class SavedSchedule:
 
     def _was_file_modified(self) -> bool:
         try:
-            size, changed, _, inode = read_signature(os.fspath(self.path))
+            size, changed, _, inode = read_file_size_and_timestamps(os.fspath(self.path))
         except OSError:  # The file was removed, but the memory map stays readable.
             return False
         return inode == self.signature[3] and (size, changed) != self.signature[:2]
@@ -93,7 +93,7 @@ def write_schedule(path: str | Path, process: ParticipationProcess, rounds: int)
     return running.hexdigest()
 
 
-def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
+def write_npz_atomically(path: Path, arrays: Mapping[str, Any]) -> None:
     """Write named arrays to an .npz file atomically. Equal arrays give identical files."""
     with _open_atomically(path) as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_STORED) as archive:
         for name, value in arrays.items():
@@ -107,7 +107,7 @@ def read_schedule(path: str | Path) -> SavedSchedule:
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
-        initial_signature = read_signature(os.fspath(path))
+        initial_signature = read_file_size_and_timestamps(os.fspath(path))
         with zipfile.ZipFile(path) as archive:
             return _validate_schedule_archive(path, archive, initial_signature)
     except OSError as error:
@@ -218,4 +218,4 @@ def _open_atomically(path: Path) -> Iterator[IO[bytes]]:
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
-        sync_folder(path.parent)
+        fsync_folder(path.parent)

@@ -17,10 +17,10 @@ from fedsim.core.contracts import Vector
 from fedsim.participation.schedules.statistics import (
     Counts,
     ScheduleSummary,
-    compute_label_correlations,
     compute_label_shares,
+    correlate_labels_with_participation,
 )
-from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR, set_plain_log_ticks
+from fedsim.system.plot_style import AXIS_COLOR, STYLE, TEXT_COLOR, label_log_axis_with_plain_numbers
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -42,15 +42,15 @@ def write_schedule_plots(
     panels: dict[str, Callable[[Axes], None]] = {
         "presence": partial(draw_participation_heat_map, summary=summary),
         "cohorts": partial(draw_cohort_sizes, summary=summary),
-        "gaps": partial(draw_gap_histogram, summary=summary),
+        "gaps": partial(draw_participation_gap_histogram, summary=summary),
     }
     if label_counts is not None and label_counts.shape[1] > 1:
         panels["labels"] = partial(draw_label_distribution, label_counts=label_counts, rates=rates)
     layout = [["presence", "cohorts"], ["gaps", "labels" if "labels" in panels else "gaps"]]
-    return save_panels(folder, title, panels, layout, height=7.6, width_ratios=[1.1, 1.0])
+    return save_plots_and_overview_grid(folder, title, panels, layout, height=7.6, width_ratios=[1.1, 1.0])
 
 
-def save_panels(
+def save_plots_and_overview_grid(
     folder: Path, title: str, panels: Mapping[str, Callable[[Axes], None]], layout: Any, height: float, **ratios: Any
 ) -> list[Path]:
     """Save each plot in `panels` as NAME.png, and all of them in a grid as participation.png. Return the paths."""
@@ -154,7 +154,7 @@ def _bin_rounds(values: Vector, max_bins: int = 400) -> tuple[Vector, Vector, Ve
     return np.array(middle), low, high, mean
 
 
-def draw_gap_histogram(axes: Axes, summary: ScheduleSummary) -> None:
+def draw_participation_gap_histogram(axes: Axes, summary: ScheduleSummary) -> None:
     """Draw a histogram of the number of rounds between consecutive participations of a client."""
     from matplotlib.ticker import MaxNLocator
 
@@ -195,7 +195,7 @@ def draw_gap_histogram(axes: Axes, summary: ScheduleSummary) -> None:
     )
     if longest > 12 and bars.max() > 30 * max(float(np.median(bars[bars > 0])), 1e-12):
         axes.set_yscale("log")
-        set_plain_log_ticks(axes.yaxis)
+        label_log_axis_with_plain_numbers(axes.yaxis)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     add_horizontal_grid(axes)
 
@@ -206,7 +206,7 @@ def draw_label_distribution(axes: Axes, label_counts: Counts, rates: Vector) -> 
     The plot shows each class's share of all data and of the participants' data, and its correlation with participation.
     """
     overall, sampled = compute_label_shares(rates, label_counts)
-    correlations = compute_label_correlations(rates, label_counts)
+    correlations = correlate_labels_with_participation(rates, label_counts)
     shown = np.arange(len(overall)) if len(overall) <= 20 else np.sort(np.argsort(-np.abs(sampled - overall))[:20])
     positions = np.arange(len(shown))
     axes.bar(positions - 0.2, overall[shown], 0.38, color="#BDBDBD", label="all data")

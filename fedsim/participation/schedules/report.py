@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, compute_label_correlations
+from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlate_labels_with_participation
 
 
-def summarize_as_numbers(
+def schedule_statistics_to_dict(
     summary: ScheduleSummary, label_counts: Counts | None = None, rates: Vector | None = None
 ) -> dict[str, Any]:
     """Return the statistics of a participation schedule as a dict for JSON, with None for undefined values."""
@@ -35,8 +35,8 @@ def summarize_as_numbers(
         "age_worst": int(summary.max_age.max()),
         "tau_avg": float(summary.mean_age.mean()),
         "tau_max": int(summary.max_age.max()),
-        "run_present_mean": _replace_nan_with_none(summary.mean_presence_length),
-        "run_away_mean": _replace_nan_with_none(summary.mean_absence_length),
+        "run_present_mean": _replace_nan_with_none(summary.mean_participation_streak_rounds),
+        "run_away_mean": _replace_nan_with_none(summary.mean_absence_streak_rounds),
         "gap_mean": float((np.arange(summary.rounds + 1) * summary.gap_histogram).sum() / num_gaps)
         if num_gaps
         else None,
@@ -46,12 +46,12 @@ def summarize_as_numbers(
     }
     if label_counts is not None and rates is not None and label_counts.shape[1] > 1:
         numbers["label_correlation"] = [
-            _replace_nan_with_none(float(value)) for value in compute_label_correlations(rates, label_counts)
+            _replace_nan_with_none(float(value)) for value in correlate_labels_with_participation(rates, label_counts)
         ]
     return numbers
 
 
-def build_table_rows(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
+def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
     """Format the statistics of a participation schedule as table rows of (quantity, expected, observed)."""
     rounds, clients = numbers["rounds"], numbers["clients"]
     gaps = _format_number(numbers["gap_mean"])

@@ -13,10 +13,10 @@ import numpy.typing as npt
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Vector
 from fedsim.participation.processes.bernoulli import BernoulliProcess
-from fedsim.participation.processes.full import FullProcess
+from fedsim.participation.processes.full import FullParticipationProcess
 from fedsim.participation.processes.markov import MarkovProcess
 from fedsim.participation.processes.uniform import UniformProcess
-from fedsim.participation.select import SelectedProcess
+from fedsim.participation.select import ClientSamplingProcess
 
 Counts = npt.NDArray[np.int64]
 MAX_HEAT_MAP_ROWS, MAX_HEAT_MAP_COLUMNS = 240, 480
@@ -70,7 +70,7 @@ class ScheduleSummary:
         return self.participation_counts / self.rounds
 
     @property
-    def mean_presence_length(self) -> float:
+    def mean_participation_streak_rounds(self) -> float:
         """The mean number of consecutive rounds in which a client takes part, or NaN if no client ever left.
 
         It is estimated as 1 / P(leaving), so that streaks that the last round cuts off do not bias it.
@@ -78,7 +78,7 @@ class ScheduleSummary:
         return (self.num_stays + self.num_departures) / self.num_departures if self.num_departures else float("nan")
 
     @property
-    def mean_absence_length(self) -> float:
+    def mean_absence_streak_rounds(self) -> float:
         """The mean number of consecutive rounds in which a client is absent, or NaN if no client ever returned."""
         away = self.num_clients * (self.rounds - 1) - self.num_stays - self.num_departures
         return away / self.num_returns if self.num_returns else float("nan")
@@ -128,7 +128,7 @@ def summarize_process(process: ParticipationProcess, rounds: int) -> ScheduleSum
     )
 
 
-def compute_label_correlations(rates: Vector, label_counts: Counts) -> Vector:
+def correlate_labels_with_participation(rates: Vector, label_counts: Counts) -> Vector:
     """For each class, correlate how often the clients take part with the share of that class in their data.
 
     Clients without examples are left out. The result is NaN where the rates or the shares do not vary.
@@ -159,9 +159,9 @@ def _compute_bin_sizes(total: int, parts: int) -> Vector:
 
 
 def _compute_empty_round_probability(process: ParticipationProcess) -> float | None:
-    if isinstance(process, SelectedProcess):
+    if isinstance(process, ClientSamplingProcess):
         return _compute_empty_round_probability(process.inner)  # the sample is empty only if no client is available
-    if isinstance(process, FullProcess | UniformProcess):
+    if isinstance(process, FullParticipationProcess | UniformProcess):
         return 0.0
     if isinstance(process, BernoulliProcess | MarkovProcess):
         with np.errstate(divide="ignore"):

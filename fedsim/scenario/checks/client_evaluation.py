@@ -23,7 +23,7 @@ def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterat
 
 
 @register_check("evaluate.clients")
-def check_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> ProblemIterator:
+def check_number_of_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> ProblemIterator:
     """Reject per-client evaluation if the dataset has no examples, or has fewer clients than are requested."""
     if data.dataset == "quadratic":
         yield CLIENTS_KEY, "the dataset quadratic has no examples to evaluate; remove this key and use test_loss"
@@ -47,14 +47,14 @@ def check_global_model_exists(evaluate: EvaluationConfig, strategy: Any) -> Prob
 
 
 @register_check("evaluate.clients")
-def check_metric_exists(evaluate: EvaluationConfig, task: LearningTask | None) -> ProblemIterator:
+def check_task_has_evaluation_metric(evaluate: EvaluationConfig, task: LearningTask | None) -> ProblemIterator:
     """Require at least one entry in `task.metrics` for per-client evaluation, which uses the first one."""
     if task is not None and task.metrics == ():
         yield CLIENTS_KEY, "needs a metric, but task.metrics is empty; add a metric to task.metrics"
 
 
 @register_check("evaluate.clients")
-def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTrainingConfig) -> ProblemIterator:
+def check_evaluation_with_custom_training(evaluate: EvaluationConfig, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject per-client evaluation options that user-defined local training does not support.
 
     Per-client evaluation is not possible with a Flower app. Fine-tuning before the evaluation is not possible with a
@@ -68,7 +68,7 @@ def check_evaluation_custom_training(evaluate: EvaluationConfig, client: LocalTr
 
 
 @register_check("evaluate.held_out")
-def check_held_out_arrivals(server: Any) -> ProblemIterator:
+def reject_held_out_with_fixed_arrivals(server: Any) -> ProblemIterator:
     """Reject held-out clients if an asynchronous server replays a fixed list of client arrivals."""
     if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
         yield (
@@ -79,7 +79,7 @@ def check_held_out_arrivals(server: Any) -> ProblemIterator:
 
 
 @register_check("stop.metric")
-def check_stop_client_metric(
+def check_early_stopping_per_client_metric(
     evaluate: EvaluationConfig, stop: Any, personal: Any, model: Any, client: LocalTrainingConfig
 ) -> ProblemIterator:
     """Reject early stopping on a per-client metric if the evaluation that computes it is not enabled."""

@@ -16,8 +16,8 @@ from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Str
 from fedsim.core.clusters import ClusterRule
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.strategy.clusters import check_inner_rules
-from fedsim.scenario.checks.triggers import ProblemIterator, get_defaults, list_checks, register_check
+from fedsim.scenario.checks.strategy.clusters import check_per_cluster_aggregation_rules
+from fedsim.scenario.checks.triggers import ProblemIterator, get_config_field_defaults, list_checks, register_check
 from fedsim.scenario.messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000
@@ -43,7 +43,7 @@ def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
         for path, message in _run_registered_checks({**sections, "strategy": strategy}, per_strategy=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
     if any(isinstance(config, ClusterRule) for config in (sections.get("strategy"), *(sections.get("compare") or ()))):
-        yield from check_inner_rules(sections, partial(_run_registered_checks, per_strategy=False))
+        yield from check_per_cluster_aggregation_rules(sections, partial(_run_registered_checks, per_strategy=False))
 
 
 def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
@@ -66,7 +66,7 @@ def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -
                 triggered = value == trigger.value
             elif trigger.key:
                 kind: type = type(config)
-                triggered = bool(value) and value != get_defaults(kind).get(trigger.key)
+                triggered = bool(value) and value != get_config_field_defaults(kind).get(trigger.key)
             else:
                 triggered = config is not None
             if triggered:
@@ -74,7 +74,7 @@ def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -
                 break
 
 
-def run_config_check(
+def run_section_validation_method(
     section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None
 ) -> ProblemIterator:
     """Validate one scenario section against the number of clients or the input files, using the section's own method.
@@ -94,11 +94,13 @@ def check_participation_fits_population(data: Any, participation: Participation,
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if data.num_clients is not None:
         world = EnvironmentInfo(0, data.num_clients, folder=folder)
-        yield from run_config_check("participation", participation, world, participation.find_population_problems)
+        yield from run_section_validation_method(
+            "participation", participation, world, participation.find_client_count_problems
+        )
 
 
 @register_check("strategy.needs_probabilities()", for_each_strategy=True)
-def check_probabilities_are_known(
+def check_participation_probabilities_known(
     data: Any, participation: Participation, devices: Devices | None, strategy: Any, folder: str
 ) -> ProblemIterator:
     """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
@@ -123,7 +125,9 @@ def _is_participation_rate_unknown(data: Any, participation: Participation, fold
         world = EnvironmentInfo(0, size, partial(_make_placeholder_labels, size), folder)
         if not any(
             True
-            for _ in run_config_check("participation", participation, world, participation.find_population_problems)
+            for _ in run_section_validation_method(
+                "participation", participation, world, participation.find_client_count_problems
+            )
         ):
             return _get_participation_probabilities(participation, world) is None
     return False
@@ -148,7 +152,7 @@ def check_client_optimizer(client: LocalTrainingConfig) -> ProblemIterator:
 
 @lru_cache(maxsize=64)
 def _find_client_optimizer_errors(client: LocalTrainingConfig) -> tuple[tuple[str, str], ...]:
-    known, defaults = optimizers.get_catalog(), get_defaults(LocalTrainingConfig)
+    known, defaults = optimizers.get_catalog(), get_config_field_defaults(LocalTrainingConfig)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
@@ -162,13 +166,13 @@ def _find_client_optimizer_errors(client: LocalTrainingConfig) -> tuple[tuple[st
 
 
 @register_check("client")
-def check_client_fits_float32(client: LocalTrainingConfig) -> ProblemIterator:
+def check_client_options_fit_float32(client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client:` settings that would become zero or infinite in float32, the precision of training."""
     yield from check_float32_range(client, ("client",))
 
 
 @register_check("strategy", for_each_strategy=True)
-def check_strategy_fits_float32(strategy: Any) -> ProblemIterator:
+def check_strategy_options_fit_float32(strategy: Any) -> ProblemIterator:
     """Reject strategy settings that would become zero or infinite in float32."""
     yield from check_float32_range(strategy, ("strategy",))
 

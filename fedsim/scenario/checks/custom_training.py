@@ -10,7 +10,7 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
 @register_check("client.app")
-def check_app_exists(client: LocalTrainingConfig, folder: str) -> ProblemIterator:
+def check_flower_app_exists(client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Check that the Flower app in `client.app` exists and accepts the given options."""
     yield from ((("client", *key.split(".")), message) for key, message in client.find_problems_in(folder))
 
@@ -21,7 +21,7 @@ def _find_custom_training_key(client: LocalTrainingConfig) -> str | None:
 
 
 @register_check("client.app", "client.work")
-def check_custom_training_gossip(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def reject_custom_training_with_gossip(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject user-defined local training with gossip: it starts from the server's model, but gossip has no server."""
     key = _find_custom_training_key(client)
     if key is not None and strategy.name == "gossip":
@@ -32,7 +32,7 @@ def check_custom_training_gossip(client: LocalTrainingConfig, strategy: Any) -> 
 
 
 @register_check("client.app", "client.work")
-def check_custom_training_correction(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def reject_custom_training_with_correction(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a client drift correction with user-defined local training, whose gradients fedsim cannot modify."""
     key = _find_custom_training_key(client)
     corrected = isinstance(strategy, Rule) and strategy.get_correction() is not None
@@ -53,7 +53,7 @@ def check_custom_training_proximal_mu(client: LocalTrainingConfig, strategy: Any
 
 
 @register_check("client.app", for_each_strategy=True)
-def check_app_step_counts(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def reject_flower_app_if_step_count_needed(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a Flower app with a strategy, such as FedNova, that must know each client's number of local steps."""
     if strategy.rule is not None and strategy.rule.needs_steps:
         text = "divides by each client's number of steps; choose another strategy"
@@ -75,7 +75,7 @@ def check_zeroth_order_strategy(client: LocalTrainingConfig, strategy: Any) -> P
 
 
 @register_check("uplink.feedback")
-def check_zeroth_order_feedback(client: LocalTrainingConfig, uplink: Any) -> ProblemIterator:
+def reject_zeroth_order_error_feedback(client: LocalTrainingConfig, uplink: Any) -> ProblemIterator:
     """Reject error feedback with zeroth-order training, whose random directions change in every round."""
     if client.work.sends_scalars and uplink.feedback != "none":
         text = f"cannot be used with {client.work.name}, whose random directions change in every round"

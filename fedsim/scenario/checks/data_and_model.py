@@ -8,8 +8,8 @@ from typing import Any
 from fedsim.core import LocalTrainingConfig
 from fedsim.data.table import Table
 from fedsim.participation import Participation
-from fedsim.scenario.checks.consistency import check_float32_range, run_config_check
-from fedsim.scenario.checks.probe import walk_processes
+from fedsim.scenario.checks.consistency import check_float32_range, run_section_validation_method
+from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 IMAGE_SIZES = {"digits": 8, "cifar": 32}
@@ -19,18 +19,18 @@ IMAGE_SIZES = {"digits": 8, "cifar": 32}
 @register_check("data.find_problems_in")
 def check_data_files(data: Any, folder: str) -> ProblemIterator:
     """Run the validation that a dataset config defines, for example that its files exist."""
-    yield from run_config_check("data", data, folder)
+    yield from run_section_validation_method("data", data, folder)
 
 
 @register_check("data.dataset=quadratic")
-def check_quadratic_dataset_model(data: Any, model: Any) -> ProblemIterator:
+def require_point_model_for_quadratic_data(data: Any, model: Any) -> ProblemIterator:
     """Require the model `point`, a plain parameter vector, for the synthetic dataset `quadratic`."""
     if model.name != "point":
         yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
 
 
 @register_check("data.dataset=quadratic")
-def check_quadratic_has_no_batches(client: LocalTrainingConfig) -> ProblemIterator:
+def reject_batch_options_for_quadratic_data(client: LocalTrainingConfig) -> ProblemIterator:
     """Reject mini-batch options for the synthetic `quadratic` dataset, which has no examples.
 
     These options are mixed precision, gradient accumulation and activation checkpointing.
@@ -40,7 +40,7 @@ def check_quadratic_has_no_batches(client: LocalTrainingConfig) -> ProblemIterat
 
 
 @register_check("model.name=point")
-def check_point_model_dataset(data: Any, model: Any) -> ProblemIterator:
+def require_quadratic_data_for_point_model(data: Any, model: Any) -> ProblemIterator:
     """Reject the model `point`, a plain parameter vector, with any dataset but the synthetic `quadratic`."""
     if data.dataset != "quadratic":
         yield ("model", "name"), f"the model point requires the dataset quadratic, got {data.dataset}"
@@ -58,10 +58,11 @@ def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
 
 
 @register_check("data.dataset=quadratic")
-def check_participation_labels(data: Any, participation: Participation) -> ProblemIterator:
+def check_participation_has_class_labels(data: Any, participation: Participation) -> ProblemIterator:
     """Reject participation probabilities that depend on class labels if the dataset has no labels."""
     distributions = (
-        getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation)
+        getattr(getattr(part, "probabilities", None), "law", None)
+        for part in iterate_nested_participation_configs(participation)
     )
     if "label_dirichlet" in distributions:
         yield ("participation", "probabilities"), "label_dirichlet needs a dataset with labels, and quadratic has none"
@@ -70,7 +71,7 @@ def check_participation_labels(data: Any, participation: Participation) -> Probl
 @register_check("model.name=huggingface")
 def check_pretrained_model(data: Any, model: Any, folder: str) -> ProblemIterator:
     """Check the folder of a pretrained Hugging Face model, and that its head matches the columns of the dataset."""
-    yield from run_config_check("model", model, folder)
+    yield from run_section_validation_method("model", model, folder)
     if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
         return
     if not data.text_columns:
@@ -110,13 +111,13 @@ def check_image_size(data: Any, model: Any) -> ProblemIterator:
 def check_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "find_image_problems_in"):
-        yield from run_config_check("data", data, folder, data.find_image_problems_in)
+        yield from run_section_validation_method("data", data, folder, data.find_image_problems_in)
 
 
 @register_check("data.find_scale_problems_in")
 def check_feature_scale(data: Any, model: Any, folder: str) -> ProblemIterator:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
-    yield from run_config_check(
+    yield from run_section_validation_method(
         "data",
         data,
         folder,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.metrics.registry import check_target_range, find_ranking_problem, get_metric_definition
+from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric, get_metric_definition
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.task import LearningTask
@@ -16,11 +16,11 @@ def _is_task_metric(name: str) -> bool:
 
 
 @register_check("stop.metric")
-def check_stop_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
+def check_early_stopping_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
     task_metrics = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in task_metrics}
-    message = find_ranking_problem(stop.metric)
+    message = explain_unrankable_metric(stop.metric)
     if message is not None:
         yield ("stop", "metric"), message
     elif task_metrics and _is_task_metric(stop.metric) and stop.metric not in measured:
@@ -29,13 +29,15 @@ def check_stop_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
         thresholds: dict[tuple[str, ...], float] = {} if stop.target is None else {("target",): stop.target}
         thresholds |= {("worse_than", str(k), "1"): value for k, (_, value) in enumerate(stop.worse_than or ())}
         for path, value in thresholds.items():
-            range_error = check_target_range(stop.metric, value)
+            range_error = check_target_in_metric_range(stop.metric, value)
             if range_error is not None:
                 yield ("stop", *path), range_error
 
 
 @register_check("stop")
-def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Devices | None) -> ProblemIterator:
+def check_stopping_quantity_is_measured(
+    stop: Any, data: Any, strategy: Any, devices: Devices | None
+) -> ProblemIterator:
     """Reject an early stopping condition on a quantity that the run never measures, such as simulated time."""
     quadratic, gossip = data.dataset == "quadratic", strategy.name == "gossip"
     reason = None

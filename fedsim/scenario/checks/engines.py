@@ -33,7 +33,7 @@ def check_host_count(data: Any, engine: Any) -> ProblemIterator:
 
 
 @register_check("engine.kind=flower")
-def check_flower_gossip(engine: Any, strategy: Any) -> ProblemIterator:
+def reject_gossip_on_flower_engine(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject decentralized (gossip) training on Flower's engine, where clients cannot message each other."""
     if strategy.name == "gossip":
         text = "Flower's engine sends models only to the server, but gossip sends them between nodes; use serial or ray"
@@ -41,7 +41,7 @@ def check_flower_gossip(engine: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("engine.kind=flower")
-def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> ProblemIterator:
+def reject_disk_storage_on_flower_engine(engine: Any, memory: MemoryOptions) -> ProblemIterator:
     """Reject storing client updates on disk (`memory.tier: disk`) when running on Flower's simulation engine.
 
     That engine keeps the stored updates in Flower's `Context` objects.
@@ -54,14 +54,14 @@ def check_flower_memory_tier(engine: Any, memory: MemoryOptions) -> ProblemItera
 
 
 @register_check("engine.kind=flower")
-def check_flower_probe(engine: Any, probe: Any) -> ProblemIterator:
+def reject_probe_on_flower_engine(engine: Any, probe: Any) -> ProblemIterator:
     """Reject the bias and variance probe on Flower's engine, whose messages cannot carry the probe's requests."""
     if probe is not None:
         yield ("probe",), "is not available on Flower's engine; use serial or ray, which give the same results"
 
 
 @register_check("strategy.name=stock")
-def check_flower_strategy_nodes(strategy: Any, data: Any, engine: Any) -> ProblemIterator:
+def require_node_per_client_for_flower(strategy: Any, data: Any, engine: Any) -> ProblemIterator:
     """Require one node per client for Flower's built-in strategies, which treat each node as one client."""
     count = data.num_clients
     given = count if count is None else engine.nodes or min(DEFAULT_NODES, count)
@@ -71,14 +71,14 @@ def check_flower_strategy_nodes(strategy: Any, data: Any, engine: Any) -> Proble
 
 
 @register_check("strategy.name=stock")
-def check_flower_strategy_engine(strategy: Any, engine: Any) -> ProblemIterator:
+def reject_flower_strategy_on_flower_engine(strategy: Any, engine: Any) -> ProblemIterator:
     """Reject Flower's built-in strategies on Flower's engine, where their results may not be reproducible."""
     if engine.kind == "flower":
         yield ("engine", "kind"), "a built-in Flower strategy is not reproducible on Flower's engine; use serial or ray"
 
 
 @register_check("strategy.name=stock")
-def check_flower_strategy_checkpoint(strategy: Any, checkpoint: Any) -> ProblemIterator:
+def reject_checkpoint_with_flower_strategy(strategy: Any, checkpoint: Any) -> ProblemIterator:
     """Reject checkpoints with Flower's built-in strategies, whose state fedsim cannot save."""
     if checkpoint is not None:
         yield ("checkpoint",), "the state of a built-in Flower strategy cannot be saved; remove this section"
@@ -104,7 +104,7 @@ def check_duplicate_proximal_mu(strategy: Any, client: LocalTrainingConfig) -> P
 
 
 @register_check("client.carry_batches")
-def check_flower_strategy_carry_batches(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def reject_batch_state_in_flower_strategy(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject `client.carry_batches` (continuing a client's mini-batch order across rounds) with Flower's strategies.
 
     The clients of Flower's built-in strategies keep no state between rounds.
@@ -114,7 +114,7 @@ def check_flower_strategy_carry_batches(strategy: Any, client: LocalTrainingConf
 
 
 @register_check("model.buffers=local")
-def check_flower_strategy_buffers(model: Any, strategy: Any) -> ProblemIterator:
+def reject_local_buffers_in_flower_strategy(model: Any, strategy: Any) -> ProblemIterator:
     """Reject `model.buffers: local` with Flower's built-in strategies, whose clients keep no state between rounds."""
     if strategy.name == "stock":
         text = f"clients keep no state under Flower's {strategy.flower}; use average or frozen, or strategy: "

@@ -10,7 +10,7 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
 @register_check("client.lr_decay", "client.schedule")
-def check_client_schedule(client: LocalTrainingConfig, rounds: int) -> ProblemIterator:
+def check_client_lr_schedule(client: LocalTrainingConfig, rounds: int) -> ProblemIterator:
     """Reject a growing client learning rate that overflows float32 by the last step."""
     try:
         last = client.get_lr(rounds, client.local_steps or 1)
@@ -23,7 +23,7 @@ def check_client_schedule(client: LocalTrainingConfig, rounds: int) -> ProblemIt
 
 
 @register_check("strategy.server_schedule", for_each_strategy=True)
-def check_server_schedule(strategy: Any, rounds: int) -> ProblemIterator:
+def check_server_lr_schedule(strategy: Any, rounds: int) -> ProblemIterator:
     """Reject a server learning rate schedule that counts local steps or grows beyond the range of float32."""
     if strategy.server_schedule.by == "step":
         text = "cannot count local steps, because the server takes one step per round; use `round`"

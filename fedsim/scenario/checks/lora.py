@@ -50,10 +50,10 @@ def _explain_inexact_aggregation(strategy: Any) -> str | None:
 
 
 @register_check("model.lora", for_each_strategy=True)
-def check_frozen_factor_strategy(model: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_can_freeze_lora_factor(model: Any, strategy: Any) -> ProblemIterator:
     """Reject strategies that do not work with alternating LoRA, which trains only matrix A or only B in each round."""
     lora, rule = find_lora(model), strategy.rule
-    if lora is None or rule is None or lora.method_implementation.get_paused_factor(1) is None:
+    if lora is None or rule is None or lora.method_implementation.get_factor_frozen_in_round(1) is None:
         return
     name = getattr(rule.get_correction(), "name", None)
     if name in _PERIODIC_CORRECTIONS:
@@ -67,16 +67,20 @@ def check_frozen_factor_strategy(model: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("model.lora")
-def check_frozen_factor_training(model: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_training_can_freeze_lora_factor(model: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject user-defined local training with a LoRA method that freezes one of the two factors in each round."""
     lora = find_lora(model)
-    if lora is not None and lora.method_implementation.get_paused_factor(1) and not client.uses_built_in_training:
+    if (
+        lora is not None
+        and lora.method_implementation.get_factor_frozen_in_round(1)
+        and not client.uses_built_in_training
+    ):
         text = f"{lora.method} freezes a factor in each round, but client.work and client.app decide what they train"
         yield METHOD_KEY, f"{text}; use the built-in training, or another method"
 
 
 @register_check("model.lora", for_each_strategy=True)
-def check_private_factor(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_client_local_lora_factor(model: Any, strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject gossip and zeroth-order training if each client keeps one of the two LoRA matrices private."""
     lora = find_lora(model)
     if lora is None or lora.method_implementation.private_factor is None:

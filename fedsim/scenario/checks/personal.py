@@ -17,7 +17,7 @@ def check_personalization_has_server(personal: Any, strategy: Any) -> ProblemIte
 
 
 @register_check("personal")
-def check_personalization_training(personal: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_personalization_vs_custom_training(personal: Any, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject user-defined local training with a personalization method that changes the local training steps."""
     if personal.changes_training and not client.uses_built_in_training:
         key = "work" if client.app is None else "app"
@@ -29,7 +29,7 @@ def check_personalization_training(personal: Any, client: LocalTrainingConfig) -
 
 
 @register_check("personal")
-def check_personalization_synchronous(personal: Any, server: Any) -> ProblemIterator:
+def check_personalization_supports_async(personal: Any, server: Any) -> ProblemIterator:
     """Reject an asynchronous server with a personalization method that trains every client in every round."""
     if personal.trains_offline and server is not None and server.kind == "buffered":
         text = f"{personal.method} trains every client in every round, but a buffered server has no common rounds"

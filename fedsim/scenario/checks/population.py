@@ -10,12 +10,12 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.resampling import is_independent_bernoulli
 from fedsim.participation.select import ClientSelection
-from fedsim.scenario.checks.consistency import run_config_check
+from fedsim.scenario.checks.consistency import run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
 @register_check("strategy.probabilities", for_each_strategy=True)
-def check_listed_probabilities_fit(data: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_probability_list_length(data: Any, strategy: Any) -> ProblemIterator:
     """Check that a list in `strategy.probabilities` has one entry per client."""
     listed = strategy.probabilities
     if isinstance(listed, tuple) and data.num_clients not in (None, len(listed)):
@@ -31,7 +31,9 @@ def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Pro
     if data.num_clients is not None:
         # Plugins written for release 0.2 call the method `problems_in`.
         check = getattr(strategy, "find_problems_in", None) or strategy.problems_in
-        yield from run_config_check("strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder), check)
+        yield from run_section_validation_method(
+            "strategy", strategy, EnvironmentInfo(0, data.num_clients, folder=folder), check
+        )
 
 
 @register_check("devices")
@@ -41,7 +43,7 @@ def check_devices_fit_population(
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
-    yield from run_config_check("devices", devices, EnvironmentInfo(0, data.num_clients, folder=folder))
+    yield from run_section_validation_method("devices", devices, EnvironmentInfo(0, data.num_clients, folder=folder))
     selection = participation.select if isinstance(participation.select, ClientSelection) else participation
     size = selection.size if isinstance(selection, ClientSelection | Uniform) else 0
     if devices.count_invited_clients(size) > data.num_clients:

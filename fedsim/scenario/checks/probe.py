@@ -16,36 +16,38 @@ from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_
 
 
 @register_check("probe")
-def check_probe_has_rule(probe: Any, strategy: Any) -> ProblemIterator:
+def check_probe_has_aggregation_rule(probe: Any, strategy: Any) -> ProblemIterator:
     """Reject the bias and variance probe for a strategy that has no aggregation rule on a server."""
     if not isinstance(strategy, Rule):
         yield ("probe",), f"needs a server with an aggregation rule, but {strategy.name} has none; remove this section"
 
 
 @register_check("probe")
-def check_probe_participation(probe: Any, participation: Participation) -> ProblemIterator:
+def check_probe_has_random_participation(probe: Any, participation: Participation) -> ProblemIterator:
     """Require random participation for the bias and variance probe, which resamples the participants of a round."""
-    fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
+    fixed = [
+        part.kind for part in iterate_nested_participation_configs(participation) if part.kind in ("schedule", "trace")
+    ]
     if fixed:
         text = f"needs random participation, but `kind: {fixed[0]}` is not random; use a random kind such as bernoulli"
         yield ("probe",), text
 
 
 @register_check("probe")
-def check_probe_devices(probe: Any, devices: Devices | None) -> ProblemIterator:
+def check_probe_has_no_deadline(probe: Any, devices: Devices | None) -> ProblemIterator:
     """Reject deadlines and over-selection with the bias and variance probe, which does not simulate them."""
     if devices is not None and devices.can_drop_clients:
         text = "cannot be used with devices.deadline_s or devices.invite, which change the distribution of cohorts"
         yield ("probe",), text
 
 
-def walk_processes(config: Any) -> Iterator[Participation]:
+def iterate_nested_participation_configs(config: Any) -> Iterator[Participation]:
     """Yield a participation config and all participation configs nested in it."""
     if isinstance(config, Participation):
         yield config
     inner = config if isinstance(config, list | tuple) else vars(config).values() if is_dataclass(config) else ()
     for value in inner:
-        yield from walk_processes(value)
+        yield from iterate_nested_participation_configs(value)
 
 
 def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
@@ -67,7 +69,7 @@ def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
 
 
 @register_check("probe", for_each_strategy=True)
-def check_probed_strategy(probe: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
     """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule):
         return

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, to_plain_value
+from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, yaml_node_to_python_value
 from fedsim.scenario.types import get_config_keys
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_config
 
@@ -61,7 +61,7 @@ class SearchOptions:
 
 
 @dataclass(frozen=True)
-class ParsedSearch:
+class ParsedHyperparameterSearch:
     """A parsed hyperparameter search: its options, its search space by dotted key, and the seeds of each trial."""
 
     options: SearchOptions
@@ -71,7 +71,7 @@ class ParsedSearch:
     """The bounds of each range and all values of each list in the search space. Each must give a valid scenario."""
 
     @property
-    def range_keys(self) -> dict[str, tuple[Any, ...]]:
+    def keys_sampled_from_ranges(self) -> dict[str, tuple[Any, ...]]:
         """The dotted scenario keys that a hyperparameter search samples from a numeric range instead of a list.
 
         Each key maps to an empty tuple, because it has no listed values.
@@ -79,7 +79,9 @@ class ParsedSearch:
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 
 
-def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[MappingNode, ParsedSearch | None]:
+def extract_hyperparameter_search(
+    tree: MappingNode, report: ValidationContext
+) -> tuple[MappingNode, ParsedHyperparameterSearch | None]:
     """Separate the hyperparameter search from the `sweep:` section of a parsed scenario.
 
     Return the scenario, whose `sweep:` then holds only lists of values, and the search (None if it is absent or
@@ -107,7 +109,7 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
         else:
             lists[key] = entry
             if isinstance(entry.node, ListNode):
-                search_space[key] = tuple(to_plain_value(item) for item in entry.node.items)
+                search_space[key] = tuple(yaml_node_to_python_value(item) for item in entry.node.items)
                 values_to_validate += [(key, item) for item in entry.node.items]
     if not search_space and not lists:
         report.add_problem(
@@ -126,7 +128,7 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
             "the seed cannot be a search range; give a list of seeds, all of which run in each trial",
         )
         return rest, None
-    return rest, ParsedSearch(options, search_space, seeds, tuple(values_to_validate))
+    return rest, ParsedHyperparameterSearch(options, search_space, seeds, tuple(values_to_validate))
 
 
 def _reject_options_without_search(

@@ -9,7 +9,7 @@ from fedsim.models.lora import find_lora
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
-from fedsim.scenario.checks.consistency import run_config_check
+from fedsim.scenario.checks.consistency import run_section_validation_method
 from fedsim.scenario.checks.no_participants import explain_no_updates
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
@@ -25,11 +25,11 @@ def check_server_fits_population(data: Any, server: Any, folder: str) -> Problem
     This covers the number of clients that train concurrently, and the client IDs in `server.arrivals`.
     """
     if data.num_clients is not None:
-        yield from run_config_check("server", server, EnvironmentInfo(0, data.num_clients, folder=folder))
+        yield from run_section_validation_method("server", server, EnvironmentInfo(0, data.num_clients, folder=folder))
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_arrivals_cover_rounds(server: Any, rounds: int) -> ProblemIterator:
+def check_arrival_list_covers_all_rounds(server: Any, rounds: int) -> ProblemIterator:
     """Check that an asynchronous server's fixed schedule (`server.arrivals`) has a step for each round of the run."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
@@ -46,7 +46,7 @@ def check_updates_can_arrive(server: Any, devices: Devices | None, faults: Fault
             ("devices", "invite"),
             "over-selection does not apply to a buffered server; set server.concurrency instead",
         )
-    for kind in ("crash", "message_loss") if faults is not None and server.is_simulated else ():
+    for kind in ("crash", "message_loss") if faults is not None and server.has_simulated_arrivals else ():
         if getattr(faults, kind) == 1:
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"
 
@@ -62,7 +62,7 @@ def check_buffer_can_fill(
     folder: str,
 ) -> ProblemIterator:
     """Reject availability and deadlines under which an asynchronous server would never receive an update."""
-    if not server.is_simulated or data.num_clients is None:
+    if not server.has_simulated_arrivals or data.num_clients is None:
         return
     world = EnvironmentInfo(seed, data.num_clients, folder=folder)
     if (explanation := explain_no_updates(participation, devices, client.local_steps, world, ALL_ROUNDS)) is not None:
@@ -76,7 +76,8 @@ def check_lora_supports_async(server: Any, model: Any) -> ProblemIterator:
     lora = find_lora(model)
     if lora is not None and (
         lora.updates_base_weights
-        or lora.method_implementation.get_paused_factor(1) != lora.method_implementation.get_paused_factor(2)
+        or lora.method_implementation.get_factor_frozen_in_round(1)
+        != lora.method_implementation.get_factor_frozen_in_round(2)
     ):
         text = (
             "needs all updates of a step to start from the same model; use `server: {kind: rounds}` or another method"

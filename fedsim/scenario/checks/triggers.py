@@ -97,7 +97,7 @@ def list_checks() -> tuple[RegisteredCheck, ...]:
 
 
 @cache_per_class
-def get_defaults(cls: type) -> Mapping[str, Any]:
+def get_config_field_defaults(cls: type) -> Mapping[str, Any]:
     """Return the default value of each field of a config class that has one."""
     defaults = {f.name: f.default for f in fields(cls)} if is_dataclass(cls) else {}
     from_factories = (

@@ -12,7 +12,7 @@ HUGE_VECTOR_SIZE = 1 << 40
 
 
 @register_check("uplink", for_each_strategy=True)
-def check_uplink_has_a_server(uplink: Any, strategy: Any) -> ProblemIterator:
+def reject_compression_of_whole_models(uplink: Any, strategy: Any) -> ProblemIterator:
     """Reject compression with gossip and with Flower's built-in strategies, whose clients send whole models."""
     if strategy.name == "gossip":
         yield ("uplink",), "compresses updates sent to a server, but gossip has no server; remove this section"
@@ -22,7 +22,7 @@ def check_uplink_has_a_server(uplink: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("uplink", for_each_strategy=True)
-def check_sparsified_fisher_weighting(uplink: Any, strategy: Any) -> ProblemIterator:
+def reject_lossy_codec_with_fisher_weights(uplink: Any, strategy: Any) -> ProblemIterator:
     """Reject lossy compression with Fisher-weighted averaging.
 
     That strategy divides two sums entry by entry, and sparsification would keep different entries in each sum.
@@ -33,7 +33,7 @@ def check_sparsified_fisher_weighting(uplink: Any, strategy: Any) -> ProblemIter
 
 
 @register_check("uplink")
-def check_uplink_probe(uplink: Any, probe: Any) -> ProblemIterator:
+def reject_probe_with_compression(uplink: Any, probe: Any) -> ProblemIterator:
     """Reject the bias and variance probe with compression, because the probe needs operations that are linear."""
     if probe is not None:
         text = "cannot be combined with uplink, because codecs are not linear in the updates; remove one of them"
@@ -41,7 +41,7 @@ def check_uplink_probe(uplink: Any, probe: Any) -> ProblemIterator:
 
 
 @register_check("uplink.weights")
-def check_uplink_weights(uplink: Any, data: Any, model: Any) -> ProblemIterator:
+def check_error_feedback_client_weights(uplink: Any, data: Any, model: Any) -> ProblemIterator:
     """Check that the client weights for EF21-W error feedback are given for every client or can be computed."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):

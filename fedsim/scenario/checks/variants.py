@@ -21,8 +21,8 @@ from fedsim.scenario.tree import (
     Node,
     ScalarNode,
     SourceLocation,
-    find_node,
-    to_plain_value,
+    find_yaml_node_at_path,
+    yaml_node_to_python_value,
 )
 from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 from fedsim.scenario.validation import ValidationContext
@@ -41,7 +41,7 @@ MAX_NAME_LENGTH = 200
 
 
 @dataclass(frozen=True)
-class RawVariant:
+class UnvalidatedCompareEntry:
     """An entry of `compare:` that overrides scenario keys, before validation: its index, name and overrides.
 
     `is_named_after_strategy` is True if the name selects the variant's strategy, whose options then follow the name.
@@ -59,15 +59,15 @@ class RawVariant:
         keys = (key for key, _ in _iterate_dotted_key_values(self.overrides))
         return tuple(key for key in keys if key not in STRATEGY_KEYS)
 
-    def to_compare_key(self, key: str) -> str:
+    def to_key_under_compare_entry(self, key: str) -> str:
         """Convert a scenario key, such as `client.lr`, to its path in this `compare:` entry, for error messages."""
         relative_key = key.removeprefix("strategy").removeprefix(".") if self.is_named_after_strategy else key
         return f"compare.{self.position}{'.' if relative_key else ''}{relative_key}"
 
 
-def extract_variants(
+def extract_compare_variants(
     tree: MappingNode, sections: Mapping[str, ConfigKey], report: ValidationContext
-) -> tuple[MappingNode, tuple[RawVariant, ...], tuple[int, ...]]:
+) -> tuple[MappingNode, tuple[UnvalidatedCompareEntry, ...], tuple[int, ...]]:
     """Split the entries of `compare:` into plain strategies and variants, which override other scenario keys.
 
     Return the parsed scenario without the variants, the variants, and the original indices of the remaining strategies.
@@ -77,11 +77,11 @@ def extract_variants(
     if listed is None or not isinstance(listed.node, ListNode):
         return tree, (), ()
     strategies = get_allowed_values(sections["strategy"].annotation)
-    own_strategy = to_plain_value(
-        find_node(tree, ("strategy", "name")) or ScalarNode(strategies.default_tag, tree.location)
+    own_strategy = yaml_node_to_python_value(
+        find_yaml_node_at_path(tree, ("strategy", "name")) or ScalarNode(strategies.default_tag, tree.location)
     )
     plain_strategies: dict[int, Node] = {}
-    variants: list[RawVariant] = []
+    variants: list[UnvalidatedCompareEntry] = []
     for position, node in enumerate(listed.node.items):
         options = _find_strategy_options(node, strategies, report.folder)
         if not isinstance(node, MappingNode) or not _compare_entry_overrides_scenario(
@@ -114,7 +114,7 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
     """Return the options that a strategy accepts, if a `compare:` entry has that strategy's name, else None."""
     name_entry = node.entries.get("name") if isinstance(node, MappingNode) else None
     name = name_entry.node.value if name_entry is not None and isinstance(name_entry.node, ScalarNode) else None
-    chosen = strategies.choose_class({"name": name}, folder) if name is not None else None
+    chosen = strategies.choose_config_class({"name": name}, folder) if name is not None else None
     if chosen is not None:
         return get_config_keys(chosen)
     # Treat text that looks like a plugin reference as one, so that its error is reported. "K: 5" and "lr:high" are
@@ -136,7 +136,9 @@ def _compare_entry_overrides_scenario(
     sections: Mapping[str, ConfigKey],
 ) -> bool:
     keys = [key for key in node.entries if key != "name" and key not in (options or {})]
-    if options is None and not did_you_mean(to_plain_value(node).get("name"), strategies.config_classes or {}):
+    if options is None and not did_you_mean(
+        yaml_node_to_python_value(node).get("name"), strategies.config_classes or {}
+    ):
         return any(_get_section_name(key) in sections or did_you_mean(key, sections) for key in keys)
     return any(_get_section_name(key) in sections for key in keys)
 
@@ -151,7 +153,7 @@ def _parse_compare_entry(
     options: Mapping[str, ConfigKey] | None,
     sections: Mapping[str, ConfigKey],
     report: ValidationContext,
-) -> RawVariant | None:
+) -> UnvalidatedCompareEntry | None:
     """Parse an entry of `compare:` that overrides scenario keys. Report errors and return None if it is invalid."""
     path, valid = ("compare", str(position)), True
     named_after_strategy = options is not None and not STRATEGY_KEYS & {*node.entries}
@@ -166,7 +168,7 @@ def _parse_compare_entry(
             )
             valid = False
         elif _get_section_name(key) not in sections:
-            suffix = f", and not an option of {to_plain_value(node)['name']}" if named_after_strategy else ""
+            suffix = f", and not an option of {yaml_node_to_python_value(node)['name']}" if named_after_strategy else ""
             report.add_problem(
                 entry.key_location,
                 (*path, key),
@@ -177,7 +179,7 @@ def _parse_compare_entry(
     if name_entry is None:
         report.add_problem(node.location, (*path, "name"), "is missing; every variant needs a name")
         return None
-    name = to_plain_value(name_entry.node)
+    name = yaml_node_to_python_value(name_entry.node)
     if named_after_strategy:  # A Python object is labeled with its reference.
         overrides = {key: entry.node for key, entry in node.entries.items() if key != "name"}
         name = _format_compare_entry_label(
@@ -194,11 +196,11 @@ def _parse_compare_entry(
     if named_after_strategy:
         strategy = {key: entry for key, entry in node.entries.items() if key == "name" or key in strategy_keys}
         nodes = {"strategy": MappingNode(strategy, node.location), **nodes}
-    return RawVariant(position, name, node.location, nodes, named_after_strategy) if valid else None
+    return UnvalidatedCompareEntry(position, name, node.location, nodes, named_after_strategy) if valid else None
 
 
 def _reject_misleading_strategy_name(
-    variant: RawVariant, actual: str, strategies: AllowedValues, report: ValidationContext
+    variant: UnvalidatedCompareEntry, actual: str, strategies: AllowedValues, report: ValidationContext
 ) -> None:
     """Report an error if a `compare:` entry is named like one strategy but would run another."""
     names = {name.replace("_", ""): name for name in strategies.config_classes or {}}
@@ -222,16 +224,16 @@ def _iterate_dotted_key_values(values: Mapping[str, Node], prefix: str = "") -> 
                 {name: entry.node for name, entry in node.entries.items()}, f"{prefix}{key}."
             )
         else:
-            value = to_plain_value(node)
+            value = yaml_node_to_python_value(node)
             yield f"{prefix}{key}", value if isinstance(value, str) else format_value(value)
 
 
-def remove_sections(tree: MappingNode, *keys: str) -> MappingNode:
+def remove_scenario_sections(tree: MappingNode, *keys: str) -> MappingNode:
     """Return a copy of a parsed scenario without the given top-level sections."""
     return MappingNode({key: entry for key, entry in tree.entries.items() if key not in keys}, tree.location)
 
 
-def build_run_name(scenario: str, variant: RawVariant) -> ScalarNode:
+def build_run_name(scenario: str, variant: UnvalidatedCompareEntry) -> ScalarNode:
     """Return the run name for an entry of `compare:`, in the form "scenario name: entry name"."""
     return ScalarNode(
         f"{scenario[: MAX_NAME_LENGTH - 2 - len(variant.name)]}: {variant.name}"[:MAX_NAME_LENGTH], variant.location

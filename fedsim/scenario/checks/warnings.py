@@ -10,10 +10,10 @@ from fedsim.core import EnvironmentInfo, Problem, Strategy
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario.checks.no_participants import explain_no_updates
-from fedsim.scenario.checks.triggers import get_defaults
+from fedsim.scenario.checks.triggers import get_config_field_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
-from fedsim.scenario.tree import find_nearest_node
+from fedsim.scenario.tree import find_yaml_node_or_ancestor
 
 
 def explain_missing_participants(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
@@ -55,7 +55,7 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
     has_client_state = inner is not None and (inner.stored_vectors or inner.get_correction() is not None)
     if not (rule.stores_updates or has_client_state or uplink or probe or scenario.compare):
-        for key, default in get_defaults(MemoryOptions).items():
+        for key, default in get_config_field_defaults(MemoryOptions).items():
             # The states of a personalization method use the same storage tier, but are always float32.
             if getattr(scenario.memory, key) != default and not (key == "tier" and scenario.personalization):
                 yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
@@ -82,7 +82,7 @@ def _find_sync_async_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str,
         if rule is not None and rule.asynchronous:
             text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
-    elif server.is_simulated and isinstance(trace_s, int | float) and trace_s != server.round_s:
+    elif server.has_simulated_arrivals and isinstance(trace_s, int | float) and trace_s != server.round_s:
         text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
         yield ("participation", "round_s"), f"{text}; set server.round_s to the same value to replay it in real time"
     elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
@@ -149,7 +149,7 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     notices = list(_find_ineffective_options(scenario))
     notices += _find_ignored_sweep(scenario) if single_run else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
-        in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
+        in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)
         notices += [(("data", key), text) for key, text in in_table]
     if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
@@ -158,5 +158,5 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
         section, reason = empty_run
         notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {reason}"))
     for path, text in notices:
-        location, origin = find_nearest_node(scenario.origin.tree, path).location, scenario.origin
+        location, origin = find_yaml_node_or_ancestor(scenario.origin.tree, path).location, scenario.origin
         yield Problem(location.file or origin.file, location.line, location.column, ".".join(path), f"warning: {text}")

@@ -23,7 +23,7 @@ _open_session: ContextVar[_OpenRaySession | None] = ContextVar("session", defaul
 
 
 @contextmanager
-def keeping_session_open() -> Iterator[None]:
+def keep_ray_session_open() -> Iterator[None]:
     """Keep any Ray session that is opened inside this `with` block open until the block ends, so that it is reused."""
     session = _OpenRaySession()
     token = _open_session.set(session)

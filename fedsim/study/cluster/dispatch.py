@@ -22,7 +22,7 @@ from fedsim.engine.run.folder import SCENARIO_FILE
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
-from fedsim.store.sink import deliver_spool
+from fedsim.store.sink import write_spool_file_to_database
 from fedsim.study.batch import (
     CRASH_EXIT_CODE,
     DATABASE_FILE,
@@ -31,12 +31,12 @@ from fedsim.study.batch import (
     RunJob,
     clean_up_study,
     read_summary_or_empty,
-    use_shared_store,
+    with_shared_results_database,
 )
 from fedsim.study.cluster.connection import connected_to_cluster
-from fedsim.study.cluster.file_transfer import SharedInputs, install_run_folder, pack_folder
+from fedsim.study.cluster.file_transfer import InputFileUploader, pack_folder, replace_run_folder_files
 from fedsim.study.cluster.remote_task import FinishedRun, RemoteTask, run_remote_task
-from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunGrouping, group_runs_for_batching
+from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
 from fedsim.system.signals import StopSignals
 
 if TYPE_CHECKING:
@@ -97,17 +97,17 @@ def _count_cluster_cores(wanted: int, report: ProgressCallback, *, grow: bool) -
 
     Waits until there is at least one. With `grow`, it also asks the autoscaler for more and waits for them.
     """
-    from fedsim.backends.ray.cluster import count_hosts
+    from fedsim.backends.ray.cluster import choose_number_of_hosts
 
     def notice(text: str, **_: Any) -> None:
         report(text)
 
-    return count_hosts(
+    return choose_number_of_hosts(
         "auto", wanted, 0.0, {}, capacity_timeout_s=RayEngine.capacity_timeout_s, notice=notice, grow=grow
     )
 
 
-def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunGrouping:
+def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunBatchingPlan:
     """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
 
     >>> from fedsim.scenario import from_dict
@@ -141,14 +141,14 @@ class _ClusterRunDispatcher:
     ) -> None:
         import ray
 
-        from fedsim.backends.ray.cluster import ClusterLossDetector
+        from fedsim.backends.ray.cluster import ClusterFailureDetector
 
         self._versions, self._parallel, self._signals = versions, parallel, signals
         self._on_result, self._report = on_result, report
         # Ray's retries are off, because this class counts the losses of each run.
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_remote_task)
-        self._loss_detector = ClusterLossDetector("run the same command again to continue with the remaining runs")
-        self._inputs = SharedInputs(ray.put)
+        self._loss_detector = ClusterFailureDetector("run the same command again to continue with the remaining runs")
+        self._inputs = InputFileUploader(ray.put)
         self._running: dict[Any, _RayTaskRunGroup] = {}
         self._store_failed = False
 
@@ -185,7 +185,7 @@ class _ClusterRunDispatcher:
         jobs = {
             index: replace(job, scenario=_point_scenario_to_study_database(job)) for index, job in group.jobs.items()
         }
-        paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied}
+        paths = {file.path for job in jobs.values() for file in job.inputs if file.is_copied_to_other_machines}
         paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
         partial_runs = {
             index: pack_folder(job.folder)
@@ -193,7 +193,11 @@ class _ClusterRunDispatcher:
             if not job.overwrite and (job.folder / SCENARIO_FILE).is_file()
         }
         task = RemoteTask(
-            jobs, partial_runs, self._inputs.get_references(sorted(paths)), str(Path.home()), self._versions
+            jobs,
+            partial_runs,
+            self._inputs.upload_and_get_ray_references(sorted(paths)),
+            str(Path.home()),
+            self._versions,
         )
         self._running[self._task.remote(task)] = group
 
@@ -246,7 +250,7 @@ class _ClusterRunDispatcher:
         """Write the files of a run that finished on the cluster to its folder, and its metrics to the database."""
         try:
             if run.files:
-                install_run_folder(run.files, job.folder)
+                replace_run_folder_files(run.files, job.folder)
                 self._write_metrics(job)
         except FedsimError as error:
             return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), error.exit_code, str(error))
@@ -256,7 +260,7 @@ class _ClusterRunDispatcher:
         """Write a run's buffered metrics to the database. If that fails, a later run or study writes them."""
         store = _point_scenario_to_study_database(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
         try:
-            deliver_spool(job.folder / SPOOL_FILE, store)
+            write_spool_file_to_database(job.folder / SPOOL_FILE, store)
         except Exception as error:  # The run's folder is complete, whatever the database error.
             if not self._store_failed:
                 reason = " ".join(str(getattr(error, "orig", None) or error).split())
@@ -281,7 +285,7 @@ class _ClusterRunDispatcher:
 
 def _point_scenario_to_study_database(job: RunJob) -> Scenario:
     """Return a run's scenario with `metrics.store` set to the study's database, as an absolute path or a URL."""
-    scenario = use_shared_store(job.scenario, job.folder)
+    scenario = with_shared_results_database(job.scenario, job.folder)
     store = scenario.metrics.store
     if store is None or "://" in store:
         return scenario

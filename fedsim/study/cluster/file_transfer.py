@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.core import FedsimError
 from fedsim.engine.run.folder import LOCK_FILE, RUN_OUTPUT_NAMES, RunFolder
-from fedsim.system.files import atomic_folder
+from fedsim.system.files import create_folder_atomically
 
 FileContents = dict[str, bytes]
 """The contents of a folder's files, by relative path."""
@@ -43,7 +43,7 @@ def unpack_files(files: Mapping[str, bytes], folder: Path) -> None:
         path.write_bytes(content)
 
 
-def install_run_folder(files: FileContents, folder: Path) -> None:
+def replace_run_folder_files(files: FileContents, folder: Path) -> None:
     """Replace a run's files in `folder` atomically. Files that do not belong to the run are kept.
 
     Raises
@@ -51,7 +51,7 @@ def install_run_folder(files: FileContents, folder: Path) -> None:
     LockedError : another process is writing a run there.
     DiskError : the disk is full, or the folder cannot be written.
     """
-    with atomic_folder(folder) as staging:
+    with create_folder_atomically(folder) as staging:
         unpack_files(files, staging)
         if folder.is_dir():
             lock = RunFolder(folder)
@@ -62,7 +62,7 @@ def install_run_folder(files: FileContents, folder: Path) -> None:
             lock.release()
 
 
-class SharedInputs:
+class InputFileUploader:
     """Uploads the input files of a study to a Ray cluster, each only once, however many runs and machines read it.
 
     `put` uploads a file's content and returns a reference to it.
@@ -72,7 +72,7 @@ class SharedInputs:
         self._put = put
         self._known: dict[str, tuple[str, Any]] = {}
 
-    def get_references(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
+    def upload_and_get_ray_references(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
         """Upload any files not yet uploaded, and return each file's SHA-256 digest and Ray reference by path."""
         references = {}
         for path in paths:
@@ -83,7 +83,7 @@ class SharedInputs:
         return references
 
 
-def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
+def download_input_files(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
     """Download the driver's input files into the folder `root`, unless this machine has identical files already."""
     if all(_file_matches_sha256(path, digest) for path, (digest, _) in files.items()):
         return
@@ -99,7 +99,7 @@ def _file_matches_sha256(path: str, digest: str) -> bool:
 
 
 @contextmanager
-def open_working_folder() -> Iterator[Path]:
+def open_temporary_work_folder() -> Iterator[Path]:
     """Yield a locked temporary folder, after removing the working folders that killed processes left behind."""
     for stale in Path(tempfile.gettempdir()).glob(f"{WORKING_FOLDER_PREFIX}*"):
         try:

@@ -13,12 +13,12 @@ from fedsim.core.config.inputs import using_transferred_files
 from fedsim.study.batch import JobsByIndex, SequentialRunner
 from fedsim.study.cluster.file_transfer import (
     FileContents,
-    open_working_folder,
+    download_input_files,
+    open_temporary_work_folder,
     pack_folder,
-    receive_inputs,
     unpack_files,
 )
-from fedsim.study.lanes import run_together
+from fedsim.study.lanes import execute_runs_in_shared_batches
 from fedsim.system.signals import Stopped, get_stop_signals
 
 
@@ -30,7 +30,7 @@ class RemoteTask:
     ----------
     jobs : the runs, by their number in the study. Their folders are the final ones on the driver's machine.
     partial_run_files : the existing files of runs that were interrupted.
-    input_files : the input files of the runs, as returned by `SharedInputs.get_references`.
+    input_files : the input files of the runs, as returned by `InputFileUploader.upload_and_get_ray_references`.
     driver_home : the driver's home folder, which `~` in the scenarios refers to.
     versions : the software versions that the machine must have.
     """
@@ -70,8 +70,8 @@ def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
     address: Callable[[], str] = ray.util.get_node_ip_address
     task.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
     signals, finished = get_stop_signals(), dict[int, FinishedRun]()
-    with open_working_folder() as workspace:
-        receive_inputs(task.input_files, ray.get, workspace / "files")
+    with open_temporary_work_folder() as workspace:
+        download_input_files(task.input_files, ray.get, workspace / "files")
         jobs = {
             number: replace(job, folder=workspace / "runs" / str(number), final_folder=job.folder)
             for number, job in task.jobs.items()
@@ -91,7 +91,7 @@ def run_remote_task(task: RemoteTask) -> dict[int, FinishedRun]:
                 signals.install_handlers(),
                 SequentialRunner(signals) as runner,
             ):
-                run_together({number: runner.run_job(job) for number, job in jobs.items()}, on_result)
+                execute_runs_in_shared_batches({number: runner.run_job(job) for number, job in jobs.items()}, on_result)
         except Stopped:
             for number in jobs.keys() - finished.keys():
                 finished[number] = FinishedRun("interrupted", 0, "", pack_folder(jobs[number].folder))

@@ -59,16 +59,16 @@ class Profile:
         return list(self.rounds[0].phases)
 
     @property
-    def wall_s(self) -> float:
+    def median_round_seconds(self) -> float:
         """The median wall time of the profiled rounds, in seconds."""
         return median(timing.wall_s for timing in self.rounds)
 
     @property
-    def median_round(self) -> RoundProfile:
+    def round_with_median_duration(self) -> RoundProfile:
         """The profiled round with the median duration. For an even number of rounds, the longer of the middle two."""
         return sorted(self.rounds, key=lambda timing: timing.wall_s)[len(self.rounds) // 2]
 
-    def compute_mean_seconds(self, process: str, phase: str) -> float:
+    def compute_mean_phase_seconds(self, process: str, phase: str) -> float:
         """Return the mean seconds per round that a process spent in a phase, such as training or evaluation."""
         return sum(timing.phases.get(process, {}).get(phase, 0.0) for timing in self.rounds) / len(self.rounds)
 

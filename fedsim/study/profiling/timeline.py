@@ -52,7 +52,7 @@ def draw_timeline(profile: Profile, path: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
-    timing = profile.median_round
+    timing = profile.round_with_median_duration
     timeline = build_timeline_bars(timing)
     scale, unit = (1e3, "ms") if timing.wall_s < 1 else (1.0, "s")
     figure = Figure(figsize=(9, 1.9 + 0.55 * len(timeline)), layout="constrained")

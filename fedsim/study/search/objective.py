@@ -9,10 +9,10 @@ from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, Scenario
 
 
-def remove_stop_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
+def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
     """Return early-stopping settings without their target value. Runs that all stop at one value cannot be ranked.
 
-    >>> remove_stop_target(EarlyStoppingConfig(metric="test_loss", target=0.1)) is None
+    >>> remove_early_stopping_target(EarlyStoppingConfig(metric="test_loss", target=0.1)) is None
     True
     """
     if stop is None or stop.target is None:

@@ -16,12 +16,12 @@ from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
-from fedsim.core.rng import derive_key
+from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
-from fedsim.scenario.checks.searches import ParsedSearch, SearchRange
-from fedsim.study.axes import accepts_value
-from fedsim.study.search.objective import check_metric_is_reported, remove_stop_target
+from fedsim.scenario.checks.searches import ParsedHyperparameterSearch, SearchRange
+from fedsim.study.axes import is_scenario_valid_with_value
+from fedsim.study.search.objective import check_metric_is_reported, remove_early_stopping_target
 
 if TYPE_CHECKING:
     import optuna
@@ -105,7 +105,7 @@ class TrialScorer:
         if any(run.exit_code for run in runs):
             return TrialScore(None, {})
         if self.metric is None:
-            self.metric = runs[0].personal_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
+            self.metric = runs[0].main_personalization_metric or next(iter(runs[0].main_metrics), MAIN_METRICS[0])
         curves = [self._read_learning_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)
@@ -139,7 +139,7 @@ class TrialScorer:
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
 
-def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScorer) -> TrialGenerator:
+def generate_trials(scenario: Scenario, search: ParsedHyperparameterSearch, scorer: TrialScorer) -> TrialGenerator:
     """Yield the runs of a hyperparameter search batch by batch. The caller returns each batch's results with `send`.
 
     Values that are proposed again are not run again.
@@ -150,11 +150,11 @@ def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScore
     """
     study, options = _create_optuna_study(), search.options
     base = override(scenario, [("sweep", None), ("compare", None)])
-    own_stop = remove_stop_target(base.stop)
+    own_stop = remove_early_stopping_target(base.stop)
     axes, scores = _build_search_space(base, search), dict[str, TrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
-        study.sampler = _create_optuna_sampler(options.search, derive_key(scenario.seed, "search", first) % 2**32)
+        study.sampler = _create_optuna_sampler(options.search, derive_rng_key(scenario.seed, "search", first) % 2**32)
         proposals = [study.ask(axes) for _ in range(min(options.batch, options.trials - first))]
         suggested = [_get_trial_hyperparameters(proposal, search) for proposal in proposals]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
@@ -193,7 +193,7 @@ def _create_optuna_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     return RandomSampler(seed=seed) if kind == "random" else TPESampler(seed=seed, constant_liar=True)
 
 
-def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseDistribution]:
+def _build_search_space(base: Scenario, search: ParsedHyperparameterSearch) -> dict[str, BaseDistribution]:
     """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
@@ -210,10 +210,12 @@ def _build_search_space(base: Scenario, search: ParsedSearch) -> dict[str, BaseD
 
 def _is_integer_only_key(base: Scenario, key: str, axis: SearchRange) -> bool:
     """Return whether a scenario key accepts only integers, by testing a fractional value from its search range."""
-    return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(base, key, axis.low + 0.5)
+    return (
+        axis.low.is_integer() and axis.high.is_integer() and not is_scenario_valid_with_value(base, key, axis.low + 0.5)
+    )
 
 
-def _get_trial_hyperparameters(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
+def _get_trial_hyperparameters(trial: optuna.Trial, search: ParsedHyperparameterSearch) -> dict[str, Any]:
     return {
         key: value if isinstance(axis := search.search_space[key], SearchRange) else axis[value]
         for key, value in trial.params.items()

@@ -21,16 +21,16 @@ from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.per_client import get_global_model_metric
 from fedsim.analysis.tables import format_settings
-from fedsim.analysis.tuning import Tuning, TuningResult
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import replace_key_aliases, resolve_field_name
-from fedsim.metrics.registry import MAIN_METRICS, find_ranking_problem
+from fedsim.metrics.registry import MAIN_METRICS, explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.types import get_config_keys
-from fedsim.study.batch import PlannedRun, split_finished_runs
-from fedsim.study.search.objective import remove_stop_target
+from fedsim.study.batch import PlannedRun, split_finished_and_pending_runs
+from fedsim.study.search.objective import remove_early_stopping_target
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals
 
@@ -82,7 +82,7 @@ class TuningRequest:
         count = index(seeds)
         if count < 1:
             raise ScenarioError(f"--tune-seeds: must be at least 1, got {count}")
-        if metric is not None and (problem := find_ranking_problem(metric)) is not None:
+        if metric is not None and (problem := explain_unrankable_metric(metric)) is not None:
             raise ScenarioError(f"--tune-metric: {problem}")
         return cls(axes, count, metric)
 
@@ -119,7 +119,7 @@ def _parse_candidate_values(key: str, given: Any) -> tuple[Any, ...]:
 
 
 @dataclass(frozen=True)
-class TuningPoint:
+class TuningCandidate:
     """One candidate in a hyperparameter grid search: a method with one combination of values.
 
     It holds the scenario that scores the candidate, and the scenario to use in the comparison if it is picked.
@@ -141,11 +141,11 @@ class TuningGrid:
     request: TuningRequest
     validation_fraction: float | None
     seeds: tuple[int, ...]
-    points: tuple[TuningPoint, ...]
+    points: tuple[TuningCandidate, ...]
     skip_reasons: Mapping[tuple[str, str], str]
 
     @property
-    def planned_runs(self) -> list[tuple[TuningPoint, PlannedRun]]:
+    def planned_runs(self) -> list[tuple[TuningCandidate, PlannedRun]]:
         """The runs of the grid search, ordered by seed, each with its combination of hyperparameters."""
         return [
             (
@@ -199,7 +199,7 @@ def build_tuning_grid(
         )
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
     validation = None if exact else first.validation or DEFAULT_VALIDATION
-    points: list[TuningPoint] = []
+    points: list[TuningCandidate] = []
     problems: dict[Problem, None] = {}
     for label, keys in tuned.items():
         for values in product(*(request.axes[key] for key in keys)) if keys else ():
@@ -218,11 +218,13 @@ def build_tuning_grid(
 
 def _build_hyperparameter_candidate(
     label: str, scenario: Scenario, values: Mapping[str, Any], validation: float | None
-) -> TuningPoint:
+) -> TuningCandidate:
     compared = override(scenario, [*values.items(), ("validation", None)])
     tried = override(scenario, [*values.items(), ("validation", validation), ("probe", None)])  # Tuning needs no probe.
     name = f"{scenario.name}, {format_settings(values)}"[:200]
-    return TuningPoint(label, values, replace(tried, name=name, stop=remove_stop_target(tried.stop)), compared)
+    return TuningCandidate(
+        label, values, replace(tried, name=name, stop=remove_early_stopping_target(tried.stop)), compared
+    )
 
 
 def _do_scenario_keys_overlap(first: str, second: str) -> bool:
@@ -283,7 +285,7 @@ def _get_by_dotted_key(config: Any, key: str) -> Any:
     return config
 
 
-def run_grid(
+def run_grid_search(
     grid: TuningGrid,
     parent: Path,
     *,
@@ -294,7 +296,7 @@ def run_grid(
     signals: StopSignals,
     on_result: Callable[[ComparedRun], None] | None,
     on_progress: Callable[[str], None] | None,
-) -> tuple[Tuning, dict[str, Scenario]]:
+) -> tuple[GridSearchResults, dict[str, Scenario]]:
     """Run the grid search that precedes a comparison. Return its results and the best scenario for each method.
 
     The runs go into a subfolder of `parent`. Runs that already finished there are reused.
@@ -306,7 +308,7 @@ def run_grid(
     """
     plan = grid.planned_runs
     runs = [item for _, item in plan]
-    results, jobs = split_finished_runs(parent / TUNING_FOLDER, runs, overwrite=overwrite)
+    results, jobs = split_finished_and_pending_runs(parent / TUNING_FOLDER, runs, overwrite=overwrite)
 
     def record(index: int, outcome: RunResult) -> None:
         results[index] = outcome
@@ -331,14 +333,15 @@ def run_grid(
     width = len(grid.points)
     # Runs are ordered by seed, so those of one cell are `width` apart.
     tried = tuple(
-        TuningResult(point.label, point.values, tuple(values[index::width])) for index, point in enumerate(grid.points)
+        TuningCandidateResult(point.label, point.values, tuple(values[index::width]))
+        for index, point in enumerate(grid.points)
     )
-    result = Tuning(
+    result = GridSearchResults(
         metric, grid.validation_fraction, grid.request.axes, grid.seeds, tried, grid.skip_reasons, last, averaged
     )
     best = {
         label: next(point.comparison_scenario for point, item in zip(grid.points, tried, strict=True) if item is picked)
-        for label, picked in result.best_by_method.items()
+        for label, picked in result.best_settings_by_method.items()
     }
     if on_progress is not None:
         for line in result.summary_lines:
@@ -346,7 +349,7 @@ def run_grid(
     return result, best
 
 
-def _raise_if_runs_failed(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
+def _raise_if_runs_failed(plan: Sequence[tuple[TuningCandidate, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
     """Raise TuningError if a tuning run failed, which leaves its settings unscored. Divergence is a valid result."""
     failed = [
         (point, run, result) for (point, run), result in zip(plan, outcomes, strict=True) if result.status == "failed"
@@ -369,7 +372,7 @@ class TuningError(FedsimError):
 
 def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
     """Return the metric to tune for by default: that of the personal models if any, or else accuracy or loss."""
-    if personal := next(filter(None, (outcome.personal_metric for outcome in outcomes)), None):
+    if personal := next(filter(None, (outcome.main_personalization_metric for outcome in outcomes)), None):
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
     return next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 from fedsim.core import TargetSpec
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.task.loss import MaskableLoss, OutputKind
-from fedsim.task.masking import select_unmasked, trim_target_padding
+from fedsim.task.masking import select_unmasked_tokens, trim_target_padding
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -52,7 +52,7 @@ class TokenCrossEntropy(MaskableLoss):
 
     def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Flatten a batch of sequences to the logits (tokens, vocabulary) and targets of its unmasked tokens."""
-        return select_unmasked(output, y)
+        return select_unmasked_tokens(output, y)
 
 
 def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_class_scores, to_float_arrays
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,7 +39,7 @@ class Auroc(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return a batch's outputs and targets as arrays, because the ROC curve needs those of all examples."""
-        classes = are_class_scores(output, y)
+        classes = are_outputs_class_scores(output, y)
         return to_float_arrays(
             output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1)
         )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_class_scores, predict_labels, to_float_arrays
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -40,7 +40,7 @@ class F1(TaskMetric):
         import torch
 
         predicted = predict_labels(output, y)
-        if are_class_scores(output, y):
+        if are_outputs_class_scores(output, y):
             classes = output.shape[1]
             correct = torch.bincount(y[predicted == y], minlength=classes)
             return to_float_arrays(
@@ -56,14 +56,14 @@ class F1(TaskMetric):
         return float(scores[(predicted + actual > 0) | (classes == 0)].mean())
 
 
-def count_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
+def count_positives_by_class(output: Tensor, y: Tensor) -> BatchStatistics:
     """Count each class's true positives, predicted positives and actual positives, for the F1 score.
 
     A single binary output counts as two classes.
     """
     import torch
 
-    if not are_class_scores(output, y) and y.numel() == len(y):
+    if not are_outputs_class_scores(output, y) and y.numel() == len(y):
         positive = output.reshape(-1) > 0
         output, y = torch.stack([~positive, positive], dim=1).float(), (y.reshape(-1) > 0).long()
     return F1().measure(output, y)

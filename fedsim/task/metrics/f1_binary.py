@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 from fedsim.core import ScenarioError
 from fedsim.task.loss import OutputKind
 from fedsim.task.metric import BatchStatistics, TaskMetric
-from fedsim.task.metrics.f1 import count_by_class
+from fedsim.task.metrics.f1 import count_positives_by_class
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,7 +29,7 @@ class F1Binary(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count the true positives, predicted positives and actual positives of class 1 in a two-class task."""
-        *counts, by_class = count_by_class(output, y)
+        *counts, by_class = count_positives_by_class(output, y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
             raise ScenarioError(f"task.metrics: f1_binary needs two classes, but the model has {got}; use f1_macro")

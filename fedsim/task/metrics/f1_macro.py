@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import OutputKind
 from fedsim.task.metric import BatchStatistics, TaskMetric
-from fedsim.task.metrics.f1 import F1, count_by_class
+from fedsim.task.metrics.f1 import F1, count_positives_by_class
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,7 +29,7 @@ class F1Macro(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return each class's true positives, predicted positives and actual positives."""
-        return count_by_class(output, y)
+        return count_positives_by_class(output, y)
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the classes, given the counts of all batches."""

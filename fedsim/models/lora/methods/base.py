@@ -21,7 +21,7 @@ class LoraMethod:
     Examples
     --------
     >>> from fedsim.models.lora.methods.rolora import RoLora
-    >>> RoLora().get_paused_factor(round=1)
+    >>> RoLora().get_factor_frozen_in_round(round=1)
     'A'
     """
 
@@ -34,7 +34,7 @@ class LoraMethod:
     updates_base_weights: ClassVar[bool] = False
     """Whether the server adds the error of averaging the factors separately to the frozen pretrained weights."""
 
-    def get_paused_factor(self, round: int) -> Factor | None:
+    def get_factor_frozen_in_round(self, round: int) -> Factor | None:
         """Return the LoRA factor (A or B) that is frozen for this round only, or None if there is none.
 
         Methods such as RoLoRA train the two factors in alternate rounds.

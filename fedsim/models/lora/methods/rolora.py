@@ -20,6 +20,6 @@ class RoLora(LoraMethod):
 
     name: str = "rolora"
 
-    def get_paused_factor(self, round: int) -> Factor:
+    def get_factor_frozen_in_round(self, round: int) -> Factor:
         """Return the LoRA factor that is not trained in this round: A in odd rounds, and B in even rounds."""
         return "A" if round % 2 else "B"

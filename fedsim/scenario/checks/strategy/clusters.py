@@ -10,7 +10,7 @@ from fedsim.core.clusters import ClusterRule
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
-def check_inner_rules(
+def check_per_cluster_aggregation_rules(
     sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], ProblemIterator]
 ) -> ProblemIterator:
     """Validate the aggregation rule that clustered federated learning uses within each cluster of clients.
@@ -32,7 +32,7 @@ def _is_clustered_strategy(strategy: Any) -> bool:
 
 
 @register_check("engine.kind=flower")
-def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
+def reject_clustering_on_flower_engine(engine: Any, strategy: Any) -> ProblemIterator:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
     if _is_clustered_strategy(strategy):
         text = f"{strategy.name} must query the clients before each round, which Flower's engine does not support"
@@ -40,7 +40,7 @@ def check_clusters_engine(engine: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("client.app")
-def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def reject_clustering_with_flower_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject a Flower app if clients are assigned to clusters by training loss; fedsim cannot access the app's data."""
     if _is_clustered_strategy(strategy) and strategy.num_initial_models > 1:
         yield (
@@ -50,7 +50,7 @@ def check_clusters_app(client: LocalTrainingConfig, strategy: Any) -> ProblemIte
 
 
 @register_check("model.has_per_node_init")
-def check_starting_points(data: Any, model: Any, strategy: Any) -> ProblemIterator:
+def check_number_of_initial_models(data: Any, model: Any, strategy: Any) -> ProblemIterator:
     """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
     if strategy.name != "gossip" and not _is_clustered_strategy(strategy):
         yield (

@@ -56,7 +56,7 @@ def check_full_participation(
 
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
-def check_plain_average(strategy: Any) -> ProblemIterator:
+def check_correction_gets_plain_averaging(strategy: Any) -> ProblemIterator:
     """Require plain averaging on the server if the client drift correction assumes it.
 
     Server options that make the new global model differ from the average of the client models are rejected.
@@ -101,10 +101,12 @@ def _rule_gives_same_model_as_fedavg(rule: Rule, correction: Correction) -> bool
 
 
 @register_check("strategy.needs_fisher", for_each_strategy=True)
-def check_fisher_information(strategy: Any, task: LearningTask | None, client: LocalTrainingConfig) -> ProblemIterator:
+def check_fisher_information_is_computable(
+    strategy: Any, task: LearningTask | None, client: LocalTrainingConfig
+) -> ProblemIterator:
     """Require a likelihood loss and access to the clients' data for strategies that use Fisher information."""
     loss = None if task is None else task.loss
-    if loss is not None and not loss.has_fisher_scores:
+    if loss is not None and not loss.supports_fisher_information:
         text = f"{strategy.name} needs Fisher information, which the loss {loss.kind} does not define"
         yield ("task", "loss"), f"{text}; use cross_entropy, mse or bce"
     if client.app is not None:

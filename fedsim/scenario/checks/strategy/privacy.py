@@ -19,7 +19,7 @@ NOISE_KEY, DELTA_KEY = ("strategy", "server_noise"), ("strategy", "dp_delta")
 
 
 @register_check("client.clip_update")
-def check_clipping_has_server(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
+def reject_update_clipping_in_gossip(client: LocalTrainingConfig, strategy: Any) -> ProblemIterator:
     """Reject update clipping in gossip, where clients exchange models."""
     if strategy.name == "gossip":
         yield ("client", "clip_update"), "clips updates sent to a server, but gossip clients send models; remove it"
@@ -137,5 +137,5 @@ def _check_client_sampling_for_privacy(strategy: Any, participation: Any) -> Ite
             "needs `weights: uniform` with `normalise: participants`, because the sum is divided by the "
             "participants' total weight, which the noise does not protect"
         )
-    if participation.has_modifiers:
+    if participation.has_modulation_or_selection:
         yield "cannot be combined with participation.modulate or participation.select; remove them"
