@@ -23,7 +23,7 @@ from torch import Tensor, nn
 import fedsim
 from fedsim.api import read
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.personal.phases import derive_batch_seed
+from fedsim.clients.personal.training_phases import derive_batch_seed
 from fedsim.engine.experiment import Experiment, build_experiment
 
 TESTS = Path(__file__).parents[1] / "tests" / "personal"

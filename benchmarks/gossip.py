@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.clients.gossip.merge import (
+from fedsim.clients.gossip.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
     compute_tensor_means_and_variances,

@@ -34,7 +34,7 @@ import torch
 from benchmarks import contestants
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS, Workload
-from fedsim.clients.numerics import restoring_gpu_settings
+from fedsim.clients.reproducible_numerics import restoring_gpu_settings
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.models.cnn import Cnn

@@ -15,7 +15,7 @@ from time import perf_counter
 import numpy as np
 
 from benchmarks.workloads import WORKLOADS, Workload
-from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"

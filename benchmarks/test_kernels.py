@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from benchmarks.workloads import WORKLOADS
-from fedsim.clients.gossip.merge import (
+from fedsim.clients.gossip.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
     compute_tensor_means_and_variances,

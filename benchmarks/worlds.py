@@ -18,7 +18,7 @@ import numpy as np
 
 import fedsim
 from fedsim.analysis.comparison import DEFAULT_MEASURES, Comparison
-from fedsim.analysis.paired import t_interval
+from fedsim.analysis.paired_statistics import t_interval
 
 RULES = ("fedavg", "fedau", "fedstale", "fedvarp", "mifa")
 CORRECTIONS: dict[str, dict[str, Any] | None] = {

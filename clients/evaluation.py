@@ -20,17 +20,17 @@ from torch import Tensor
 
 from fedsim.clients import gpu
 from fedsim.clients.device_arrays import ArrayDevice
-from fedsim.clients.evaluation_batch import choose_batch_size, measure_memory_per_example
+from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
 from fedsim.clients.kernels.convolution import choose_forward_function
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
-from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
@@ -38,7 +38,7 @@ from fedsim.models.modules.output_check import check_model_output, format_model_
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.randomness import rejecting_unseeded_generators
-from fedsim.system.portable import release_freed_memory
+from fedsim.system.process_resources import release_freed_memory
 from fedsim.task import LearningTask
 from fedsim.task.metric import BatchStatistics
 
@@ -162,14 +162,14 @@ class Evaluator:
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
         pair = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
         x, y = (copy_to_tensor(array[pair], self._device) for array in (self._test.x, self._test.y))
-        with torch.no_grad(), generators.restoring_generators(self._device):
+        with torch.no_grad(), random_generators.restoring_generators(self._device):
             with rejecting_unseeded_generators():
                 output = check_model_output(self._module(x), self._name)
-            generators.seed_global_generators(_TRIAL_SEED, self._device)
+            random_generators.seed_global_generators(_TRIAL_SEED, self._device)
             loss_state = self._loss.hash_internal_state()
             try:
                 losses = self._loss.compute_per_example(output, y)
-                is_random = generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
+                is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
                 reject_stateful_loss(self._loss, loss_state)
                 fits = losses.shape == (len(y),)
                 separate_losses = (
@@ -313,9 +313,12 @@ class Evaluator:
         Yield a function that returns whether the global random generators and the module's buffers are still unchanged.
         """
         key = rng.derive_rng_key(self._seed, "draws")
-        with torch.no_grad(), generators.restoring_generators(self._device) if self._is_custom else nullcontext():
+        with (
+            torch.no_grad(),
+            random_generators.restoring_generators(self._device) if self._is_custom else nullcontext(),
+        ):
             if self._is_custom:
-                generators.seed_global_generators(key, self._device)
+                random_generators.seed_global_generators(key, self._device)
             flat = as_readonly_tensor(self.array_device.move_array_or_reuse_copy("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self.layout.sizes, len(flat) - self.layout.size])
             if self._module_buffers is not None:
@@ -324,7 +327,7 @@ class Evaluator:
                 weight.copy_(part.view(weight.shape))
 
             def is_unchanged() -> bool:
-                if self._is_custom and generators.has_used_randomness_since_seeding(key, self._device):
+                if self._is_custom and random_generators.has_used_randomness_since_seeding(key, self._device):
                     return False
                 return self._module_buffers is None or not self._module_buffers.find_changed_buffers(buffers)
 

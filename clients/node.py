@@ -22,9 +22,8 @@ from fedsim.clients.client_evaluation import (
     compute_trained_models,
     evaluate_client_models,
 )
+from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.custom.kernel import CustomTrainingInputs
-from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Evaluator
 from fedsim.clients.hooks import ClientHookRunner
@@ -34,10 +33,11 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.paused_parameters import PausedParameters
 from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer
-from fedsim.clients.sketch import RandomProjection
+from fedsim.clients.random_projection import RandomProjection
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import LAST_SENT_ROUND, UplinkCompressor, UplinkSettings
+from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrainer
+from fedsim.clients.uplink_compression import LAST_SENT_ROUND, UplinkCompressor, UplinkSettings
 from fedsim.core import ClientHooks, Failure, Reply, Task
 from fedsim.core.client_hooks import (
     NO_ADJUSTMENTS,

@@ -39,23 +39,23 @@ from fedsim.clients.kernels.selection import (
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
-from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import CapacityError, ClientData, Layout, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.input_fields import find_input_fields
 from fedsim.core.local_training import TUNED_KERNELS
-from fedsim.core.segments import ParameterRoles
+from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import find_tensors_frozen_in_round
 from fedsim.models.lora.layers import read_frozen_factors
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import build_model, build_parameter_layout, flatten_module_to_vector
-from fedsim.models.modules.fisher import compute_fisher_information
+from fedsim.models.modules.fisher_information import compute_fisher_information
 from fedsim.models.modules.flops import count_forward_flops, estimate_pretrained_flops
 from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from fedsim.models.modules.gradient_checkpointing import enable_checkpointing
@@ -376,10 +376,10 @@ class Trainer:
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
         module, losses = self._loaded.module, np.zeros(len(clients))
-        with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
+        with torch.no_grad(), random_generators.restoring_generators(self._device), evaluation_mode([module]):
             for row in np.flatnonzero(self._counts[clients]):
                 x, y = self._read_all_examples(clients[row])
-                generators.seed_global_generators(rng.derive_rng_key(self._seed, "draws"), self._device)
+                random_generators.seed_global_generators(rng.derive_rng_key(self._seed, "draws"), self._device)
                 losses[row] = self._loss.compute_batch_mean(module(x), y)
         return losses
 

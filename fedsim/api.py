@@ -208,9 +208,9 @@ def compare(
     _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
-    from fedsim.study.personal_variants import add_personalization_variants
+    from fedsim.study.personalization_variants import add_personalization_variants
     from fedsim.study.search.tuning import TuningRequest
-    from fedsim.study.strategies import load_scenario_with_strategies
+    from fedsim.study.strategy_lists import load_scenario_with_strategies
 
     variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
@@ -339,9 +339,9 @@ def phase(
         result.table.query("least")
     """
     _reject_call_during_import()
-    from fedsim.study.axes import build_phase_diagram_axis, parse_grid_size
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
+    from fedsim.study.phase_diagram_axes import build_phase_diagram_axis, parse_grid_size
     from fedsim.study.seeds import resolve_seeds
 
     columns, rows = parse_grid_size(grid)
@@ -400,7 +400,7 @@ def resume(
         longer = fedsim.resume(run.folder, rounds=40)
     """
     _reject_call_during_import()
-    from fedsim.engine.run.bucket import resolve_run_folder
+    from fedsim.engine.run.remote_storage import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.scenario.loading import use_python_objects_as_plugins
 

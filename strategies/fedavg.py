@@ -22,8 +22,8 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
+from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.spelling import accept_keyword_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, create_inverse_probabilities
 

@@ -30,7 +30,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core.config.spelling import accept_keyword_aliases
+from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, FedStaleState
 from fedsim.strategies.inverse_probability import InverseProbabilities, Probabilities, check_uniform_weights

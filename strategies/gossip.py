@@ -35,7 +35,7 @@ from annotated_types import Ge, Le
 from fedsim.core import EnvironmentInfo, PeerRule, ScenarioError, rng
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.contracts import Ids
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, EdgeList, Ring
 from fedsim.strategies.peers import mixing

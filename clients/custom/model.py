@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.attribute_snapshot import AttributeSnapshot
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
@@ -101,7 +101,7 @@ class FlatVectorModule:
         if self._changing_buffers is not None:
             return self._changing_buffers
         before = self.read_buffers()
-        with torch.no_grad(), generators.restoring_generators(self.device):
+        with torch.no_grad(), random_generators.restoring_generators(self.device):
             set_training_mode(self.module, self._buffer_mode)
             self.module(torch.cat([x, x]))  # Batch normalization needs more than one example.
         buffer_layout = self.layout.buffers

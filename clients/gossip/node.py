@@ -14,9 +14,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.gossip.merge import (
+from fedsim.clients.gossip.model_averaging import (
     AveragingVarianceStatistics,
     ModelAveragingInputs,
     ParameterTensorSlices,
@@ -26,9 +25,10 @@ from fedsim.clients.gossip.merge import (
 )
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
+from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrainer
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.state import save_arrays
+from fedsim.core.state_serialization import save_arrays
 from fedsim.strategies.peers.mixing import SparseMixingMatrix
 
 Models = npt.NDArray[np.float32]

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
 from fedsim.clients.kernels.conv_layers import (
     BackwardFunction,
     ChannelsLastCrashDetector,
@@ -29,11 +28,12 @@ from fedsim.clients.kernels.conv_layers import (
     may_module_crash_in_channels_last,
     to_channels_last,
 )
+from fedsim.clients.kernels.convnet_tracing import LayerChain, trace_layer_chain
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedParameters
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
@@ -116,7 +116,7 @@ class ConvolutionKernel(SequentialKernel):
         if x.shape[0] > MAX_EXAMPLES_PER_PASS:  # The gradients of the parts must be stored and summed.
             return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
-            generators.seed_global_generators(key)
+            random_generators.seed_global_generators(key)
         state = _create_training_step_state(self._weight_storage, stacked, update)
         with torch.inference_mode():
             loss = self._run_forward_and_backward(x, y, state)
@@ -205,8 +205,8 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
     """
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
-        with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
-            generators.seed_global_generators(_TRIAL_SEED)
+        with torch.no_grad(), random_generators.restoring_generators(), restoring_module_tensors(module):
+            random_generators.seed_global_generators(_TRIAL_SEED)
             output: Tensor = module(prepare(torch.rand((4, *input_shape))))
             return output
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from fedsim.clients.kernels.vmap import VmapTrainingStepper
 from fedsim.core import ScenarioError
 from fedsim.models import Model
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_running_stats
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.input_output_hooks import has_dynamic_padding
@@ -74,18 +74,18 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
     buffers = ModuleBuffers(module, config.buffer_mode)
     before, model_name, frozen_hashes = buffers.read(), format_model_name(config, module), hash_frozen_tensors(module)
     unbatchable = _explain_why_model_cannot_batch(module)
-    with generators.restoring_generators(x.device), restoring_module_tensors(module):
-        generators.seed_global_generators(_TRIAL_SEED, x.device)
+    with random_generators.restoring_generators(x.device), restoring_module_tensors(module):
+        random_generators.seed_global_generators(_TRIAL_SEED, x.device)
         versions = _read_parameter_write_counters(module)
         output = _compute_and_check_model_output(model_name, module, x, y, loss, outputs)
         is_random, changed_buffers = (
-            generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
+            random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
             buffers.find_changed_buffers(before),
         )
         edited = [
             name for name, version in _read_parameter_write_counters(module).items() if versions.get(name) != version
         ]
-        if generators.was_torch_generator_reseeded(_TRIAL_SEED):
+        if random_generators.was_torch_generator_reseeded(_TRIAL_SEED):
             raise ScenarioError(
                 f"model: {model_name} seeds torch's global generator in its forward pass; remove that call, because "
                 "fedsim seeds the generator for each round, client and step"
@@ -151,7 +151,7 @@ def _reject_changing_model_attributes(model_name: str, module: nn.Module, x: Ten
     Other worker processes would not see such state. A cache that is filled only once is allowed.
     """
     module_state, loss_state = hash_module_attributes(module), loss.hash_internal_state()
-    generators.seed_global_generators(_TRIAL_SEED, x.device)
+    random_generators.seed_global_generators(_TRIAL_SEED, x.device)
     with torch.no_grad():
         loss.compute_per_example(module(x), y)
     if changed := " and ".join(find_changed_variable_names(module_state, hash_module_attributes(module))):

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from fedsim.clients.deadline import ClientTimeoutError
+from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import Examples
 from fedsim.data.lazy import ExampleError, ExampleReader
 from fedsim.plugins.randomness import holds_random_generator_lock

@@ -23,7 +23,7 @@ from fedsim.clients.kernels.selection import KernelChoice
 from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.data import Partitioned
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.tensor_snapshot import perturb_weights, restoring_module_tensors
@@ -91,7 +91,7 @@ class KernelCorrectnessCheck:
         batched = not choice.is_sequential
         counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
         weights = list_trainable_parameters(self.module)
-        with generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
+        with random_generators.restoring_generators(self.x.device), restoring_module_tensors(self.module):
             perturb_weights(weights)
             lr = self._choose_trial_learning_rate()
             if lr is None:
@@ -127,7 +127,7 @@ class KernelCorrectnessCheck:
 
     def _run_backward(self, client: int, step: int, count: int) -> None:
         self.module.zero_grad()
-        generators.seed_global_generators(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
+        random_generators.seed_global_generators(derive_step_seed(self.seed, _ROUND, client, step), self.x.device)
         self.loss.compute_batch_mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
     def _compute_reference_update(self, work: LocalTrainingConfig, client: int, count: int) -> Tensor:

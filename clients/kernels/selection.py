@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS
-from fedsim.clients.kernels.conv_chain import LayerChain, trace_layer_chain
+from fedsim.clients.kernels.convnet_tracing import LayerChain, trace_layer_chain
 from fedsim.clients.kernels.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.module_check import ModuleCheckResult
 from fedsim.core import LocalTrainingConfig

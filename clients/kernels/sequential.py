@@ -15,7 +15,6 @@ from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_batches
 from fedsim.clients.device_arrays import as_array
 from fedsim.clients.kernels import data_loading
-from fedsim.clients.kernels.accumulation import accumulate_gradients, compute_model_output
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
 from fedsim.clients.kernels.data_loading import (
     ReusableMatrix,
@@ -23,6 +22,7 @@ from fedsim.clients.kernels.data_loading import (
     copy_to_tensor,
     create_example_source,
 )
+from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_model_output
 from fedsim.clients.kernels.stacked_parameters import (
     StackedParameters,
     join_optimizer_state,
@@ -34,7 +34,7 @@ from fedsim.clients.kernels.step_settings import OptimizerStepSettings
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
@@ -120,7 +120,7 @@ class SequentialKernel:
             if self._module_buffers is None
             else torch.empty((len(clients), self._module_buffers.size), device=self._device)
         )
-        with generators.restoring_generators(self._device) if self._is_custom else nullcontext():
+        with random_generators.restoring_generators(self._device) if self._is_custom else nullcontext():
             for row in range(len(clients)):
                 if params.ndim > 1:
                     starts = self._split_into_parameter_tensors(copy_to_tensor(params[row, :size], self._device))
@@ -286,7 +286,7 @@ class SequentialKernel:
         `key` seeds the random draws of a custom model, such as dropout masks.
         """
         if self._is_custom:
-            generators.seed_global_generators(key, self._device)
+            random_generators.seed_global_generators(key, self._device)
         size = self._work.batch_size
         if (
             not self._is_custom

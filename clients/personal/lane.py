@@ -10,11 +10,11 @@ import numpy as np
 
 from fedsim.clients.device_arrays import ArrayDevice
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.personal.phases import TrainingPhase
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS
+from fedsim.clients.personal.training_phases import TrainingPhase
 from fedsim.clients.storage_formats import Rows
 from fedsim.core.client_hooks import LocalStep, StepHook
-from fedsim.core.segments import ParameterRoles, Role
+from fedsim.core.parameter_roles import ParameterRoles, Role
 
 
 class TrainingLane:

@@ -19,9 +19,13 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher, LaneSplitter, MultiPhaseKernel, can_join_lanes
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
-from fedsim.clients.personal.phases import PersonalizationPhaseTrainers, TrainingPhase, list_row_slices_per_lane
-from fedsim.clients.personal.selection import assign_shared_private_or_frozen
+from fedsim.clients.personal.private_tensor_selection import assign_shared_private_or_frozen
 from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS, PersonalStateLayout
+from fedsim.clients.personal.training_phases import (
+    PersonalizationPhaseTrainers,
+    TrainingPhase,
+    list_row_slices_per_lane,
+)
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer, check_update_clipping
 from fedsim.core import ClientData, LocalTrainingConfig

@@ -17,18 +17,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.budgets import (
-    BUDGET_METRICS,
-    MetricByBudgetCurves,
-    add_time_and_update_count_plots,
-    build_budget_curves,
-)
+from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.curves.x_axis import TRAFFIC_METRICS, MetricSeries, plot_against_bytes
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.frames import COLUMNS, load_runs
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import (
+from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     PairedDifference,
@@ -48,6 +41,7 @@ from fedsim.analysis.per_client import (
     read_final_client_scores,
     sort_personal_metrics_first,
 )
+from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import (
     TextTable,
@@ -56,6 +50,12 @@ from fedsim.analysis.tables import (
     format_mean_with_interval,
     format_number,
     make_html_scrollable,
+)
+from fedsim.analysis.training_budgets import (
+    BUDGET_METRICS,
+    MetricByBudgetCurves,
+    add_time_and_update_count_plots,
+    build_budget_curves,
 )
 from fedsim.analysis.tuning import GridSearchResults
 from fedsim.core.config.serialization import serialize_config_value

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand
-from fedsim.analysis.paired import PairedDifference
+from fedsim.analysis.confidence_bands import ConfidenceBand
+from fedsim.analysis.paired_statistics import PairedDifference
 from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
 from fedsim.system.plot_style import AXIS_COLOR, STYLE, label_log_axis_with_plain_numbers

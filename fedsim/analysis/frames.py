@@ -10,8 +10,8 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.grouping import RunDescription
-from fedsim.core.config.inputs import resolve_path
+from fedsim.analysis.run_grouping import RunDescription
+from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.suggestions import did_you_mean
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from sqlalchemy import URL
 
-    from fedsim.analysis.outcome import RunResult
+    from fedsim.analysis.run_result import RunResult
     from fedsim.store.database import RunRow, Store
 
 COLUMNS = ("run", "name", "strategy", "seed", "round", "metric", "value")

@@ -10,7 +10,7 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, draw_panel_grid
 from fedsim.analysis.tables import TextTable, make_html_scrollable
 from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name, get_metric_bounds, select_task_metrics

@@ -12,7 +12,7 @@ from math import floor, isfinite, log10
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import (
+from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     compute_median_rounds_to_target,

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from sqlalchemy import func, select
 
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading, read_rounds_csv
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store

@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 from sqlalchemy import func, select
 
-from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
 from fedsim.analysis.figures import MetricSubplot
 from fedsim.analysis.frames import find_database_with_all_metrics, open_database_for_reading
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, average_by_rounds_absent
 from fedsim.metrics.event_json import array_from_bytes

@@ -18,25 +18,11 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.budgets import (
-    BUDGET_METRICS,
-    MetricByBudgetCurves,
-    add_time_and_update_count_plots,
-    build_budget_curves,
-)
+from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot, render_panels_png
 from fedsim.analysis.frames import describe_stored_run
-from fedsim.analysis.grouping import (
-    IGNORED_SECTIONS,
-    SameScenarioRunGroup,
-    describe_excluded_runs,
-    find_common_scenario_name,
-    flatten_yaml,
-    group_runs_by_scenario,
-)
 from fedsim.analysis.page.page import PageSection, page
-from fedsim.analysis.paired import PairedDifference, adjust_p_values_by_holm, paired_difference, t_interval
+from fedsim.analysis.paired_statistics import PairedDifference, adjust_p_values_by_holm, paired_difference, t_interval
 from fedsim.analysis.participation import compute_participation_grid
 from fedsim.analysis.per_client import (
     build_client_score_plots,
@@ -46,10 +32,24 @@ from fedsim.analysis.per_client import (
     sort_personal_metrics_first,
 )
 from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
-from fedsim.analysis.pictures.clusters import draw_client_clusters, read_cluster_assignments
+from fedsim.analysis.pictures.client_clusters import draw_client_clusters, read_cluster_assignments
 from fedsim.analysis.pictures.heat_maps import draw_participation_heat_maps
+from fedsim.analysis.run_grouping import (
+    IGNORED_SECTIONS,
+    SameScenarioRunGroup,
+    describe_excluded_runs,
+    find_common_scenario_name,
+    flatten_yaml,
+    group_runs_by_scenario,
+)
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import TextTable, format_mean_with_interval, format_number
+from fedsim.analysis.training_budgets import (
+    BUDGET_METRICS,
+    MetricByBudgetCurves,
+    add_time_and_update_count_plots,
+    build_budget_curves,
+)
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.store.database import RunRow, Store

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.figures import MetricSubplot
 
 STALENESS_KEY = "staleness"

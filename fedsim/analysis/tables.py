@@ -8,7 +8,7 @@ from html import escape
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.paired import ConfidenceInterval, PairedDifference
+from fedsim.analysis.paired_statistics import ConfidenceInterval, PairedDifference
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import t_interval
+from fedsim.analysis.paired_statistics import t_interval
 from fedsim.analysis.tables import (
     TextTable,
     build_final_values_caption,

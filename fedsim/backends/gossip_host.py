@@ -17,7 +17,7 @@ from flwr.app import RecordDict
 from fedsim.backends import pickling
 from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.records import decode_node_command, encode_node_command
-from fedsim.clients import numerics
+from fedsim.clients import reproducible_numerics
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.training import Trainer
@@ -30,7 +30,7 @@ class GossipHost:
     """Trains, averages and evaluates the gossip clients that are assigned to one process."""
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.set_reproducible_numerics(plan.device)
+        reproducible_numerics.set_reproducible_numerics(plan.device)
         pickling.register_record_picklers()
         peers = plan.gossip
         assert peers is not None, "a gossip host needs `plan.peers`"

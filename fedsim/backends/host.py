@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.clients import numerics
-from fedsim.clients.buffered import BufferedNode
+from fedsim.clients import reproducible_numerics
+from fedsim.clients.asynchronous_node import BufferedNode
 from fedsim.clients.client_evaluation import LAST_SEEN
+from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
-from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import FaultInjector, UpdateValidatingTrainer
 from fedsim.clients.device_arrays import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import GossipSettings
@@ -32,7 +31,8 @@ from fedsim.clients.personal.state import PERSONAL_STATE
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.storage_formats import MemoryType
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import UplinkSettings
+from fedsim.clients.update_validation import FaultInjector, UpdateValidatingTrainer
+from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core import ClientData, ClientHooks, LocalTrainingConfig, PersonalMethod, Reply, Task
 from fedsim.core.sums import DELTA
 from fedsim.models.lora import find_lora
@@ -95,7 +95,7 @@ class Host:
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         # MKL fixes its code path at the first matrix product, so this must come first.
-        numerics.set_reproducible_numerics()
+        reproducible_numerics.set_reproducible_numerics()
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fedsim.backends.host import Host, HostSettings
-from fedsim.clients import gpu, numerics
+from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.kernels.selection import LANE_BYTES
 from fedsim.core import ClientData
 from fedsim.task.plugin import move_to_device
@@ -28,7 +28,7 @@ def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> H
             return _instantiate_host(plan, data, nodes)
     gpu.require_cuda()
     with gpu.translate_gpu_errors("while loading the model and the data"):
-        numerics.configure_gpu(deterministic=plan.deterministic)
+        reproducible_numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
         lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * plan.gpu_share)
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)

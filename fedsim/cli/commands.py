@@ -43,7 +43,7 @@ class LazyCommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the requested command. For an unknown name, fail and suggest the closest one."""
         if args and args[0] not in self.table and not args[0].startswith("-"):
-            from fedsim.scenario.messages import did_you_mean
+            from fedsim.scenario.error_messages import did_you_mean
 
             ctx.fail(f"unknown command {args[0]!r}{did_you_mean(args[0], self.table)}")
         return super().resolve_command(ctx, args)

@@ -1,7 +1,7 @@
 """Codecs that compress what clients upload: `uplink: {codec: topk, k: 0.01, feedback: ef21}`.
 
 A module in this package that defines a `Codec` with a `codec` field is discovered automatically. The server aggregates
-the decoded vectors. `fedsim.clients.uplink` implements error feedback.
+the decoded vectors. `fedsim.clients.uplink_compression` implements error feedback.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from fedsim.compression.plugin import EXTENSION_POINT
 from fedsim.core.codec import Codec
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 
 
 @cache

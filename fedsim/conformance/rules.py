@@ -13,7 +13,7 @@ from fedsim.conformance.simulator import (
     simulate,
 )
 from fedsim.core import Rule
-from fedsim.core.state import UnsavableError, flatten_state, pack_state, restore_state
+from fedsim.core.state_serialization import UnsavableError, flatten_state, pack_state, restore_state
 
 COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
 

@@ -25,7 +25,7 @@ from annotated_types import Ge, Lt
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.local_training import LocalTrainingConfig
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_optimizer import ServerOptimizer

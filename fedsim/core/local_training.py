@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
 from fedsim.core.schedule import AnySchedule

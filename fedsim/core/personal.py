@@ -19,7 +19,7 @@ from typing import Annotated, ClassVar, Literal, Protocol
 
 from fedsim.core.client_hooks import Rows, StepHook
 from fedsim.core.config.catalog import create_lazy_catalog
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.contracts import Parameters
 from fedsim.core.local_training import Counts, LocalTrainingConfig
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from fedsim.core.config.catalog import create_lazy_catalog
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 
 
 @dataclass(frozen=True, kw_only=True)

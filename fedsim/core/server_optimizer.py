@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.catalog import create_lazy_catalog
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.layout import Layout
 
 Vector = npt.NDArray[np.float64]

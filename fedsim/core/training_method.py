@@ -35,7 +35,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
 from fedsim.core.config.catalog import create_lazy_catalog
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 
 TRAIN_ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED_ARGUMENT = "shared"

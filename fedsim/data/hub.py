@@ -13,7 +13,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPathMarker, resolve_path
+from fedsim.core.config.input_files import InputPathMarker, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import attach_lazy_example_reader

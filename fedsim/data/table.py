@@ -12,7 +12,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.inputs import InputFile, InputPath, hash_input_file, resolve_path
+from fedsim.core.config.input_files import InputFile, InputPath, hash_input_file, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.data.config import DatasetConfig

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
-from fedsim.core.config.inputs import hash_input_file, iterate_input_files
+from fedsim.core.config.input_files import hash_input_file, iterate_input_files
 from fedsim.core.contracts import Ids
 
 if TYPE_CHECKING:

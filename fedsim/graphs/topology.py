@@ -11,8 +11,8 @@ import numpy.typing as npt
 from annotated_types import Ge, Le
 
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
-from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.tagged import TaggedConfigUnion
+from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed, build_undirected, from_networkx
 

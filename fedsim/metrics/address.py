@@ -7,7 +7,7 @@ from pathlib import Path
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.system.files import check_path
 

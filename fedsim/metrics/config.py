@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code

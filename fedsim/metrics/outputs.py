@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 
 RUN_INFO_FILE = ".run.json"
 """The file in a run folder that records what is being run and where it was started."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.system.portable import has_child_processes, read_parent_pids, read_peak_memory
+from fedsim.system.process_resources import has_child_processes, read_parent_pids, read_peak_memory
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:

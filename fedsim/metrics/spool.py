@@ -16,12 +16,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import event_from_json, event_to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import fsync_folder
 from fedsim.system.filesystems import supports_cross_machine_locks
-from fedsim.system.portable import lock_file
+from fedsim.system.process_resources import lock_file
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from fedsim.models.config import LayerWidth
-from fedsim.models.sequences import SequenceModel
+from fedsim.models.sequence_model import SequenceModel
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

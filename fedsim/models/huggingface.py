@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import MinLen
 
-from fedsim.core.config.inputs import DOWNLOAD_PREFIX, FOLDER_SUFFIX, resolve_path
+from fedsim.core.config.input_files import DOWNLOAD_PREFIX, FOLDER_SUFFIX, resolve_path
 from fedsim.models.config import CustomModel
 from fedsim.models.lora import Lora
 from fedsim.models.pretrained.files import ModelFiles, check_model_folder, find_model_files, is_folder_path

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Layout, ScenarioError, rng
-from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.contracts import Parameters
 
 InitScheme = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]

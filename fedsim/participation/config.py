@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import derive_rng_key
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.distributions import (
     Probabilities,
     ProbabilityDistribution,
@@ -19,7 +20,6 @@ from fedsim.participation.distributions import (
 )
 from fedsim.participation.modulations import AnyModulation
 from fedsim.participation.modulations.config import Modulation
-from fedsim.participation.select import ClientSelection
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,16 +12,16 @@ from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
+from fedsim.participation.numeric_table import find_unknown_clients, read_table
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.select import ClientSelection
 from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
-from fedsim.participation.table import find_unknown_clients, read_table
 from fedsim.tabular.numbers import DecimalMark
 
 _SPEEDS = ("steps_per_s", "up_bytes_per_s", "down_bytes_per_s")

@@ -16,7 +16,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.tagged import TaggedConfigUnion
+from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
 

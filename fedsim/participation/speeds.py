@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
-from fedsim.core.config.tagged import TaggedConfigUnion
+from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
 

@@ -26,7 +26,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, 
 from weakref import WeakValueDictionary
 
 from fedsim.core.config.class_cache import clear_class_caches
-from fedsim.core.config.inputs import InputPath, InputPathMarker, resolve_input_paths
+from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
 from fedsim.plugins.reference import (

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 from fedsim.plugins.content_hash import hash_example_sample, hash_examples
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error

@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
-from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_metric_and_round
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_metric_and_round
 
 NonEmptyText = Annotated[str, MinLen(1)]
 NOT_READ = "not read"

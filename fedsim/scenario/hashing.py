@@ -8,7 +8,7 @@ from dataclasses import fields
 from hashlib import sha256
 from typing import Any
 
-from fedsim.core.config.inputs import HashedInputFile, hash_input_file, iterate_input_files
+from fedsim.core.config.input_files import HashedInputFile, hash_input_file, iterate_input_files
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.errors import ScenarioError
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario

@@ -22,10 +22,11 @@ from fedsim.plugins.reference import (
     PythonObject,
     build_plugin_ref_from_object,
 )
-from fedsim.scenario.checks import searches, variants
+from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_across_sections
-from fedsim.scenario.messages import did_you_mean, escape_control_characters, format_value
-from fedsim.scenario.raw import (
+from fedsim.scenario.config_types import get_config_keys, map_option_names_to_dotted_keys
+from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
+from fedsim.scenario.raw_scenario import (
     Overrides,
     RawScenario,
     apply_overrides,
@@ -37,7 +38,8 @@ from fedsim.scenario.raw import (
 )
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin, Variant
 from fedsim.scenario.sections import MultiprocessEngine, RayEngine, get_requested_device
-from fedsim.scenario.tree import (
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_keys
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,
@@ -49,8 +51,6 @@ from fedsim.scenario.tree import (
     find_yaml_node_or_ancestor,
     plugin_object_to_yaml_mapping,
 )
-from fedsim.scenario.types import get_config_keys, map_option_names_to_dotted_keys
-from fedsim.scenario.validation import INVALID, ValidationContext, validate_keys
 
 MAX_RUNS = 10_000
 MAX_KEY_LENGTH = 200
@@ -219,7 +219,7 @@ def expand_sweep(
                 )
             ]
         )
-    single = replace(raw, tree=variants.remove_scenario_sections(raw.tree, "sweep"))
+    single = replace(raw, tree=compare_entries.remove_scenario_sections(raw.tree, "sweep"))
     axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
     runs: list[Scenario] = []
     problems: dict[Problem, None] = {}
@@ -278,10 +278,10 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
     known = get_config_keys(Scenario)
     root_location = full_tree.location if full_tree.location.file else SourceLocation(raw.file)
     tree: MappingNode = full_tree
-    raw_variants: tuple[variants.UnvalidatedCompareEntry, ...] = ()
+    raw_variants: tuple[compare_entries.UnvalidatedCompareEntry, ...] = ()
     if "compare" in full_tree.entries:
-        tree, raw_variants, report.compare_indices = variants.extract_compare_variants(full_tree, known, report)
-    tree, search = searches.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
+        tree, raw_variants, report.compare_indices = compare_entries.extract_compare_variants(full_tree, known, report)
+    tree, search = search_space.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
     values, _ = validate_keys(tree, known, (), root_location, report, complete=raw.complete)
     valid = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
@@ -316,7 +316,7 @@ def _validate_scenario(raw: RawScenario) -> Scenario:
 
 
 def _build_compare_scenarios(
-    raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[variants.UnvalidatedCompareEntry]
+    raw: RawScenario, tree: MappingNode, name: str, raw_variants: Sequence[compare_entries.UnvalidatedCompareEntry]
 ) -> list[Variant]:
     """Build a complete scenario for each `compare:` entry that overrides scenario keys.
 
@@ -325,10 +325,12 @@ def _build_compare_scenarios(
     built: list[Variant] = []
     problems: dict[Problem, None] = {}
     for variant in raw_variants:
-        values = [*variant.overrides.items(), ("name", variants.build_run_name(name, variant))]
+        values = [*variant.overrides.items(), ("name", compare_entries.build_run_name(name, variant))]
         try:
             scenario = _validate_scenario(
-                apply_overrides(replace(raw, tree=variants.remove_scenario_sections(tree, *STUDY_SECTIONS)), values)
+                apply_overrides(
+                    replace(raw, tree=compare_entries.remove_scenario_sections(tree, *STUDY_SECTIONS)), values
+                )
             )
         except ScenarioError as error:
             problems.update(
@@ -349,11 +351,11 @@ def _build_compare_scenarios(
 
 
 def _check_hyperparameter_bounds(
-    raw: RawScenario, tree: MappingNode, search: searches.ParsedHyperparameterSearch
+    raw: RawScenario, tree: MappingNode, search: search_space.ParsedHyperparameterSearch
 ) -> None:
     """Raise ScenarioError if a bound or a listed value of a hyperparameter search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
-    base = replace(raw, tree=variants.remove_scenario_sections(tree, *STUDY_SECTIONS))
+    base = replace(raw, tree=compare_entries.remove_scenario_sections(tree, *STUDY_SECTIONS))
     for key, node in search.values_to_validate:
         try:
             _validate_scenario(apply_overrides(base, [(key, node)]))
@@ -376,7 +378,7 @@ def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
 
 
 def _find_sweep_problems(
-    sweep: Mapping[str, Any], search: searches.ParsedHyperparameterSearch | None
+    sweep: Mapping[str, Any], search: search_space.ParsedHyperparameterSearch | None
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
         sweep = {**sweep, **search.keys_sampled_from_ranges}

@@ -12,7 +12,7 @@ from fedsim import data, models
 from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as data_plugin
 from fedsim.data.reading.validation_set import use_validation_set
@@ -25,7 +25,7 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import Full
 from fedsim.scenario.card import Card
-from fedsim.scenario.checks.searches import ParsedHyperparameterSearch
+from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
@@ -41,7 +41,7 @@ from fedsim.scenario.sections import (
     ProbeConfig,
     RayEngine,
 )
-from fedsim.scenario.tree import MappingNode
+from fedsim.scenario.yaml_tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 

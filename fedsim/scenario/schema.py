@@ -10,14 +10,12 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from fedsim.core.config.key_aliases import ALIASES, resolve_field_name
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.core.config.spelling import ALIASES, resolve_field_name
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
-from fedsim.scenario.checks.searches import SearchOptions, SearchRange
-from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME_LENGTH
-from fedsim.scenario.messages import get_length_limits
-from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.types import (
+from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS, MAX_NAME_LENGTH
+from fedsim.scenario.checks.search_space import SearchOptions, SearchRange
+from fedsim.scenario.config_types import (
     AllowedValues,
     ConfigKey,
     get_allowed_values,
@@ -25,6 +23,8 @@ from fedsim.scenario.types import (
     get_docstring_summary_line,
     read_field_docstrings,
 )
+from fedsim.scenario.error_messages import get_length_limits
+from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.validation import build_validator
 
 Schema = dict[str, Any]

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.config.tagged import OneOf, TaggedConfigUnion
+from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as strategy_plugin
 

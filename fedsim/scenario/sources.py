@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.serialization import to_mapping
-from fedsim.scenario.tree import SourceLocation, find_yaml_node_at_path, find_yaml_node_or_ancestor
+from fedsim.scenario.yaml_tree import SourceLocation, find_yaml_node_at_path, find_yaml_node_or_ancestor
 
 
 @dataclass(frozen=True)

@@ -15,14 +15,15 @@ from pydantic_core import ErrorDetails
 
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_item_type, get_union_members
-from fedsim.core.config.spelling import resolve_field_name
+from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.stored_input import is_loading_saved_scenario
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PythonObject
 from fedsim.plugins.suggestions import find_closest_name
-from fedsim.scenario.messages import describe_type, did_you_mean, format_value, get_length_limits, join_with_or
-from fedsim.scenario.tree import (
+from fedsim.scenario.config_types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
+from fedsim.scenario.error_messages import describe_type, did_you_mean, format_value, get_length_limits, join_with_or
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,
@@ -34,7 +35,6 @@ from fedsim.scenario.tree import (
     is_unreadable_value,
     yaml_node_to_python_value,
 )
-from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
 
 INVALID: Final = object()
 """The marker that validation functions return for an invalid value."""

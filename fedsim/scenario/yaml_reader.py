@@ -15,8 +15,8 @@ from typing import Any
 import yaml
 
 from fedsim.core import Problem
-from fedsim.scenario.messages import format_value
-from fedsim.scenario.tree import (
+from fedsim.scenario.error_messages import format_value
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,

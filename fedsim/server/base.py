@@ -18,7 +18,7 @@ from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.client_hooks import ClientInstructions
 from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import NO_DIAGNOSTICS, Ids, Parameters, RuleState, Vector
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,12 @@ from fedsim.core.contracts import LinearSum, Parameters, SumRequest, Sums
 from fedsim.core.errors import ScenarioError
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
 from fedsim.core.sums import MODEL_LAG
-from fedsim.participation.buffered.jobs import ScheduleCursor, ServerStep, TrainingJob, list_client_ids_of_jobs
+from fedsim.participation.buffered.arrival_schedule import (
+    ScheduleCursor,
+    ServerStep,
+    TrainingJob,
+    list_client_ids_of_jobs,
+)
 from fedsim.server.base import JobsInFlight, ModelVersion, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 

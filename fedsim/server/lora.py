@@ -16,7 +16,7 @@ from fedsim.core.client_hooks import ClientInstructions
 from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import LORA_CARRY_FACTORS
-from fedsim.core.state import pack_state, restore_state
+from fedsim.core.state_serialization import pack_state, restore_state
 from fedsim.core.sums import ClientRows, NodeRequest, StoredUpdatesRequest, Sums, Vector
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.models.lora.low_rank_products import compute_squared_norm_of_sum, sum_matrix_products

@@ -36,16 +36,16 @@ from typing import Any, Literal, Protocol, get_args, get_origin, get_type_hints
 import numpy as np
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.sketch import RandomProjection
+from fedsim.clients.random_projection import RandomProjection
 from fedsim.core import Cohort, Correction, EnvironmentInfo, Population, Rule, ScenarioError, rng
 from fedsim.core.coefficients import Coefficients, compute_coefficients
 from fedsim.core.config.serialization import format_short_value
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector, group_by_node
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.forecast import UpcomingCohortSampler
-from fedsim.participation.buffered.jobs import ArrivalSchedule
-from fedsim.participation.held_out import draw_held_out_clients
+from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
+from fedsim.participation.buffered.schedule_lookahead import UpcomingCohortSampler
+from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.resampling import get_independent_probabilities, make_cohort_sampler
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.privacy.noise import GaussianSumNoise

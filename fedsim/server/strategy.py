@@ -24,7 +24,7 @@ from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL_OFFSET, ClientIn
 from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids, LinearSum, Parameters, RuleState, SumRequest, Sums, Vector
 from fedsim.core.messages import BUFFERS
-from fedsim.core.state import flatten_state
+from fedsim.core.state_serialization import flatten_state
 from fedsim.core.sums import BUFFERS as TRAINED_BUFFERS
 from fedsim.core.sums import (
     CORRECTION_PREFIX,

@@ -12,8 +12,8 @@ from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from fedsim.analysis import per_client
-from fedsim.analysis.grouping import RunDescription, find_distinguishing_settings
 from fedsim.analysis.participation import compute_participation_grid, summarize_client_participation
+from fedsim.analysis.run_grouping import RunDescription, find_distinguishing_settings
 from fedsim.metrics.csv_text import escape_spreadsheet_formula
 from fedsim.metrics.event_json import to_json_types
 from fedsim.service import event_streams, run_comparison

@@ -7,7 +7,7 @@ from typing import Any
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fedsim.system.portable import get_open_file_limit
+from fedsim.system.process_resources import get_open_file_limit
 
 REQUEST_TIMEOUT_S = 10.0
 """The time allowed for a request's headers, counted from the connection or from the request's first byte."""

@@ -8,15 +8,15 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.bands import ConfidenceBand, align_curves_by_round, compute_confidence_band
-from fedsim.analysis.grouping import RunDescription, SameScenarioRunGroup, group_runs_by_scenario
-from fedsim.analysis.paired import (
+from fedsim.analysis.confidence_bands import ConfidenceBand, align_curves_by_round, compute_confidence_band
+from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
     adjust_p_values_by_holm,
     paired_difference,
     t_interval,
 )
+from fedsim.analysis.run_grouping import RunDescription, SameScenarioRunGroup, group_runs_by_scenario
 from fedsim.metrics.registry import get_metric_bounds
 from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store

@@ -9,12 +9,12 @@ from functools import partial
 from signal import SIGINT, SIGTERM
 from time import perf_counter
 
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.backends.grid import CollectedReplies
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.kernels.lane_batching import Lane, LaneBatcher
 from fedsim.clients.node import PreparedTrainingTask, collect_lanes_of_tasks, finish_training_tasks
-from fedsim.engine.round.suspension import PendingRound, Suspendable
+from fedsim.engine.round.suspendable_run import PendingRound, Suspendable
 from fedsim.system.signals import Stopped
 
 ResumeRun = Callable[[], PendingRound]

@@ -11,16 +11,16 @@ from typing import Any, SupportsIndex
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.curves.plot import write_study_figure
-from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.participation import do_runs_differ_in_participants
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import HashedInputFile
-from fedsim.core.config.spelling import replace_key_aliases
+from fedsim.core.config.input_files import HashedInputFile
+from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
-from fedsim.scenario.messages import did_you_mean
-from fedsim.study.batch import (
+from fedsim.scenario.error_messages import did_you_mean
+from fedsim.study.run_execution import (
     PlannedRun,
     SequentialRunner,
     estimate_max_worker_processes,
@@ -32,7 +32,7 @@ from fedsim.study.batch import (
 from fedsim.study.search.objective import check_metric_is_reported
 from fedsim.study.search.tuning import TuningRequest, build_tuning_grid, run_grid_search
 from fedsim.study.seeds import resolve_seeds
-from fedsim.study.strategies import (
+from fedsim.study.strategy_lists import (
     find_explicitly_set_keys,
     get_compared_methods_by_label,
     merge_scenario_errors,

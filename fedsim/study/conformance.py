@@ -39,11 +39,11 @@ from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.plugins.reference import PluginRef, resolve_reference
 from fedsim.plugins.training_method import EXTENSION_POINT as WORK
 from fedsim.scenario import Scenario, from_dict, parse_yaml_text
-from fedsim.scenario.messages import did_you_mean
+from fedsim.scenario.error_messages import did_you_mean
 from fedsim.strategies import corrections
 from fedsim.strategies.plugin import EXTENSION_POINT as RULES
 from fedsim.strategies.stock import StockFlowerStrategy
-from fedsim.study.strategies import parse_strategies
+from fedsim.study.strategy_lists import parse_strategies
 
 Check = Callable[[Any], Verdict]
 RULE_TEST_SCENARIO: dict[str, Any] = {
@@ -255,9 +255,9 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
 
 def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
+    from fedsim.clients.custom.client_states import deserialize_state, serialize_state
     from fedsim.clients.custom.kernel import CustomTrainingInputs
-    from fedsim.clients.custom.states import deserialize_state, serialize_state
-    from fedsim.clients.custom.work import UserClassTrainingFactory
+    from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
     from fedsim.clients.training import Trainer
     from fedsim.engine.experiment.assembly import convert_data_for_model
 

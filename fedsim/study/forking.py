@@ -18,7 +18,7 @@ from multiprocessing import current_process
 from multiprocessing.connection import Connection, wait
 
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.system.portable import count_usable_cores
+from fedsim.system.process_resources import count_usable_cores
 
 MIN_ROUNDS_FOR_WORKERS = 1000
 """A study with at least this many rounds in total gains more from worker processes than they take to start."""

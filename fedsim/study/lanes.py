@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
 
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.clients.kernels.step_settings import OptimizerStepSettings
-from fedsim.engine.round.suspension import Suspendable
+from fedsim.engine.round.suspendable_run import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
-from fedsim.study.batch import resolve_local_device
 from fedsim.study.forking import count_worker_processes
+from fedsim.study.run_execution import resolve_local_device
 from fedsim.system.garbage_collection import UncollectedBytesCounter
 
 MAX_RUNS_PER_GROUP = 64

@@ -17,7 +17,6 @@ import numpy as np
 from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.analysis.frames import load_run
-from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.phase.cells import (
     PhaseDiagramAxis,
     PhaseDiagramCell,
@@ -27,6 +26,7 @@ from fedsim.analysis.phase.cells import (
 from fedsim.analysis.phase.files import write_phase_diagram_files
 from fedsim.analysis.phase.map import BestStrategyPredictionCheck, PhaseMap
 from fedsim.analysis.phase.picture import format_axis_value
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Vector
@@ -39,9 +39,9 @@ from fedsim.server.probe import build_strategy_labels
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.axes import undo_integer_rounding_of_axis
-from fedsim.study.batch import PlannedRun, compute_run_hash, lock_study_folder, split_finished_and_pending_runs
-from fedsim.study.strategies import (
+from fedsim.study.phase_diagram_axes import undo_integer_rounding_of_axis
+from fedsim.study.run_execution import PlannedRun, compute_run_hash, lock_study_folder, split_finished_and_pending_runs
+from fedsim.study.strategy_lists import (
     StrategySpecs,
     get_compared_methods_by_label,
     load_scenario_with_strategies,

@@ -22,21 +22,21 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
 from fedsim.scenario.card import Card, PublishedResult
-from fedsim.scenario.claim import Claim
-from fedsim.scenario.messages import did_you_mean
-from fedsim.scenario.raw import Overrides, read_scenario
-from fedsim.scenario.tree import (
+from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.paper_claim import Claim
+from fedsim.scenario.raw_scenario import Overrides, read_scenario
+from fedsim.scenario.validation import INVALID, ValidationContext, validate_yaml_node
+from fedsim.scenario.yaml_tree import (
     MappingNode,
     SourceLocation,
     find_yaml_node_at_path,
     find_yaml_node_or_ancestor,
     yaml_node_to_python_value,
 )
-from fedsim.scenario.validation import INVALID, ValidationContext, validate_yaml_node
 from fedsim.study.compare import compare
 from fedsim.study.seeds import resolve_seeds
-from fedsim.study.strategies import get_compared_methods_by_label
-from fedsim.system.portable import count_usable_cores
+from fedsim.study.strategy_lists import get_compared_methods_by_label
+from fedsim.system.process_resources import count_usable_cores
 from fedsim.system.signals import StopSignals
 
 

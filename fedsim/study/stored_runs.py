@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from fedsim.core.config.inputs import HashedInputFile, describe_input_changes
+from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, RUN_FORMAT, RunMetadata
 from fedsim.scenario import STUDY_SECTIONS, Scenario, scenario_hash, slugify

@@ -12,21 +12,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.curves.plot import write_study_figure
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import ConfidenceInterval, t_interval
+from fedsim.analysis.paired_statistics import ConfidenceInterval, t_interval
+from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand_sweep, slugify
-from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import (
+from fedsim.scenario.raw_scenario import Overrides
+from fedsim.study.run_execution import (
     PlannedRun,
     explain_why_runs_are_repeated,
     lock_study_folder,
     split_finished_and_pending_runs,
 )
 from fedsim.study.search.trials import ProposedRun, TrialGenerator, TrialScorer, generate_trials
-from fedsim.study.strategies import load_scenario_with_strategies
+from fedsim.study.strategy_lists import load_scenario_with_strategies
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.files import atomic_write
 from fedsim.system.signals import StopSignals, get_stop_signals

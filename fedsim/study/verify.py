@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.formats import NewerFormatError
-from fedsim.core.state import OUTLINE
+from fedsim.core.file_formats import NewerFormatError
+from fedsim.core.state_serialization import OUTLINE
 from fedsim.engine.checkpoint import storage as checkpoint
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint

@@ -16,12 +16,21 @@ from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-from fedsim.analysis.outcome import RunResult
-from fedsim.core.config.inputs import HashedInputFile
+from fedsim.analysis.run_result import RunResult
+from fedsim.core.config.input_files import HashedInputFile
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import list_python_objects
 from fedsim.scenario.sections import get_requested_device
-from fedsim.study.batch import (
+from fedsim.study.cluster.connection import disconnect
+from fedsim.study.forking import (
+    MIN_ROUNDS_FOR_WORKERS,
+    MIN_SECONDS_FOR_WORKERS,
+    WorkerProcess,
+    count_worker_processes,
+    start_fork_server,
+)
+from fedsim.study.lanes import execute_runs_in_shared_batches, group_runs_for_batching
+from fedsim.study.run_execution import (
     CRASH_EXIT_CODE,
     SHUTDOWN_TIMEOUT_S,
     JobsByIndex,
@@ -32,16 +41,7 @@ from fedsim.study.batch import (
     estimate_max_worker_processes,
     read_summary_or_empty,
 )
-from fedsim.study.cluster.connection import disconnect
-from fedsim.study.forking import (
-    MIN_ROUNDS_FOR_WORKERS,
-    MIN_SECONDS_FOR_WORKERS,
-    WorkerProcess,
-    count_worker_processes,
-    start_fork_server,
-)
-from fedsim.study.lanes import execute_runs_in_shared_batches, group_runs_for_batching
-from fedsim.system.portable import count_usable_cores
+from fedsim.system.process_resources import count_usable_cores
 from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 

@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from fedsim.system import portable
+from fedsim.system import process_resources
 
 NETWORK_TYPES = frozenset(
     {
@@ -60,7 +60,7 @@ def supports_cross_machine_locks(folder: Path) -> bool:
             try:
                 os.lockf(probe.fileno(), os.F_TLOCK, 0)
             except OSError as error:
-                return error.errno not in portable.LOCKS_UNSUPPORTED
+                return error.errno not in process_resources.LOCKS_UNSUPPORTED
     except OSError:  # a read-only or full folder says nothing about locks
         pass
     return True
@@ -68,7 +68,7 @@ def supports_cross_machine_locks(folder: Path) -> bool:
 
 def _list_mounts() -> list[Mount]:
     try:
-        lines = (portable.PROC / "self" / "mounts").read_text(errors="surrogateescape").splitlines()
+        lines = (process_resources.PROC / "self" / "mounts").read_text(errors="surrogateescape").splitlines()
     except OSError:
         return _list_mounts_with_psutil()
     rows = (line.split(" ") for line in lines)

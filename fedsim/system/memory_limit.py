@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from fedsim.system import cgroup, portable
+from fedsim.system import cgroup, process_resources
 
 
 def find_memory_limit() -> tuple[int, str]:
@@ -15,9 +15,9 @@ def find_memory_limit() -> tuple[int, str]:
 
 def _collect_memory_limits() -> Iterator[tuple[int, str]]:
     yield os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "the memory of this machine"
-    for command, size in portable.read_memory_ulimits().items():
+    for command, size in process_resources.read_memory_ulimits().items():
         yield size, f"the limit set by `{command}`"
-    if (limit := cgroup.read_memory_limit(portable.PROC)) is not None:
+    if (limit := cgroup.read_memory_limit(process_resources.PROC)) is not None:
         yield limit, "the limit of the container or job"
 
 

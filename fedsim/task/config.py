@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from fedsim.core import ScenarioError, TargetSpec
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.task import losses, metrics, plugin
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
-from fedsim.task.masking import are_targets_token_sequences, compute_unmasked_token_fraction
+from fedsim.task.token_masking import are_targets_token_sequences, compute_unmasked_token_fraction
 
 if TYPE_CHECKING:
     from torch import Tensor

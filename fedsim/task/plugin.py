@@ -36,8 +36,8 @@ from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, MaskableLoss, OutputKind
-from fedsim.task.masking import select_unmasked_tokens, trim_target_padding
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, to_float_arrays
+from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Annotated, Any
 
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.contracts import Rule
 from fedsim.strategies.plugin import EXTENSION_POINT
 

@@ -30,7 +30,7 @@ from annotated_types import Gt, Le
 from fedsim.core import rng
 from fedsim.core.client_hooks import ClientInstructions, HookInputs, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.sums import Sums, Vector
 
 

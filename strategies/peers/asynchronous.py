@@ -14,7 +14,7 @@ import numpy as np
 from annotated_types import Ge, Le, Len
 
 from fedsim.core import rng
-from fedsim.core.config.tagged import TaggedConfigUnion
+from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Ids
 
 Ticks = Annotated[int, Ge(0)]

@@ -8,8 +8,8 @@ import pytest
 from fedsim.cli import main
 from fedsim.cli.scenario.new import TEMPLATE
 from fedsim.scenario import dump_json_schema, load
+from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.types import get_config_keys
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ import pytest
 
 import fedsim
 from benchmarks.victims import until
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.metrics.summary import read_summary

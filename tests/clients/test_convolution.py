@@ -15,13 +15,13 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import convolution, sequential, winograd
-from fedsim.clients.kernels.conv_chain import trace_layer_chain
+from fedsim.clients.kernels.convnet_tracing import trace_layer_chain
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
-from fedsim.models.modules.tracing import trace
+from fedsim.models.modules.fx_tracing import trace
 from fedsim.models.resnet18_gn import ResNet18
 from fedsim.task.losses.mse import Mse
 from tests.clients.fakes import collect, ragged, with_targets

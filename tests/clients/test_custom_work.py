@@ -15,11 +15,16 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from fedsim.clients.custom.client_states import (
+    ClientStateStore,
+    UnserializableStateError,
+    deserialize_state,
+    serialize_state,
+)
 from fedsim.clients.custom.kernel import CustomTrainingInputs
-from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, deserialize_state, serialize_state
-from fedsim.clients.custom.work import UserClassTrainingFactory
-from fedsim.clients.delivery import ClientTrainingOutcome, UpdateValidatingTrainer
+from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
 from fedsim.clients.training import Trainer
+from fedsim.clients.update_validation import ClientTrainingOutcome, UpdateValidatingTrainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.training_method import LocalTrainingResult, TrainingMethod
 from fedsim.models import Model

@@ -14,7 +14,7 @@ import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from fedsim.clients.kernels.data_loading import ReusableMatrix, copy_to_tensor
-from fedsim.clients.numerics import set_reproducible_numerics
+from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
 CPU = torch.device("cpu")
 
@@ -39,7 +39,7 @@ def test_numerics_use_one_thread_and_one_mkl_branch() -> None:
 )
 def test_using_mkl_before_importing_fedsim_gives_a_warning(lines: str, is_reproducible: bool) -> None:
     report = "print(set_reproducible_numerics()['mkl_cbwr'], set_reproducible_numerics()['mkl_cbwr'])"
-    code = f"{lines}\nfrom fedsim.clients.numerics import set_reproducible_numerics\n{report}"
+    code = f"{lines}\nfrom fedsim.clients.reproducible_numerics import set_reproducible_numerics\n{report}"
     environment = {name: value for name, value in os.environ.items() if name != "MKL_CBWR"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, check=True, capture_output=True, text=True)
     assert (ran.stdout != "off off\n") == is_reproducible

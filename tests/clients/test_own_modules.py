@@ -387,7 +387,7 @@ def test_an_unused_parameter_does_not_change() -> None:
 
 
 def test_a_nonfinite_buffer_fails_the_client_and_is_named() -> None:
-    from fedsim.clients.delivery import UpdateValidatingTrainer
+    from fedsim.clients.update_validation import UpdateValidatingTrainer
 
     class Poisoned(nn.Linear):
         def __init__(self, features: int, classes: int) -> None:

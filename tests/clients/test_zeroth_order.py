@@ -16,7 +16,7 @@ from fedsim.engine.experiment.assembly import build_experiment
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import from_dict
 from fedsim.study.conformance import check
-from fedsim.study.replay import replay
+from fedsim.study.zeroth_order_replay import replay
 from tests.clients.fakes import full_except
 from tests.models.own import Normalised
 

@@ -17,10 +17,10 @@ from fedsim.backends.ray.hosts import ClusterMachine
 from fedsim.cli import main
 from fedsim.core import CapacityError
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run import capacity
+from fedsim.engine.run import memory_capacity
 from fedsim.scenario import from_dict
-from fedsim.study.plan import estimate_run_resources
-from fedsim.system import portable
+from fedsim.study.resource_estimates import estimate_run_resources
+from fedsim.system import process_resources
 
 GB = 10**9
 SLURM_V2 = (
@@ -72,7 +72,7 @@ def mock_machine(layout: Any, folder: Path, patch: pytest.MonkeyPatch, affinity:
         for name, text in contents.items():
             (folder / top / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / top / name).write_text(f"{text}\n")
-    patch.setattr(portable, "PROC", folder / "proc")
+    patch.setattr(process_resources, "PROC", folder / "proc")
     patch.setattr(os, "cpu_count", lambda: 128)
     patch.setattr(os, "sched_getaffinity", lambda _: set(range(affinity)))
 
@@ -82,8 +82,8 @@ def test_cgroup_limits_apply_to_cores_memory_and_a_local_ray(
     layout: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mock_machine(layout, tmp_path, monkeypatch)
-    assert (portable.count_usable_cores(), portable.read_free_ram()) == (4, 6 * GB)
-    assert portable.read_free_shared_memory() <= 6 * GB
+    assert (process_resources.count_usable_cores(), process_resources.read_free_ram()) == (4, 6 * GB)
+    assert process_resources.read_free_shared_memory() <= 6 * GB
     resources = session.build_local_resources(2)
     assert resources["num_cpus"] == 4
     assert resources["object_store_memory"] <= 2 * GB
@@ -91,7 +91,7 @@ def test_cgroup_limits_apply_to_cores_memory_and_a_local_ray(
 
 def test_without_cgroup_limits_the_affinity_applies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mock_machine(UNLIMITED_V1, tmp_path, monkeypatch, affinity=3)
-    assert (portable.count_usable_cores(), portable.read_free_ram()) == (3, 512 * GB)
+    assert (process_resources.count_usable_cores(), process_resources.read_free_ram()) == (3, 512 * GB)
     assert session.build_local_resources(2) == {"num_cpus": 3}
     assert session.build_local_resources(5) == {"num_cpus": 5}
 
@@ -141,25 +141,28 @@ def test_a_cluster_run_is_not_rejected_for_the_ram_of_the_driver(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(capacity, "read_free_ram", lambda: 100)
+    monkeypatch.setattr(memory_capacity, "read_free_ram", lambda: 100)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # reserves the port without listening
         on_cluster = SCENARIO | {"engine": {"kind": kind, "address": f"127.0.0.1:{closed.getsockname()[1]}"}}
         Path("s.yaml").write_text(json.dumps(on_cluster))
         assert main(["run", "s.yaml", "-q"]) == 5  # the run gets as far as the missing cluster
     assert main(["run", "s.yaml", "-q", "--set", "engine={kind: ray}"]) == 4
-    assert estimate_run_resources(from_dict(on_cluster), probe_rounds=0).get_required_bytes(capacity.CLUSTER_RAM) == 160
+    assert (
+        estimate_run_resources(from_dict(on_cluster), probe_rounds=0).get_required_bytes(memory_capacity.CLUSTER_RAM)
+        == 160
+    )
 
 
 def test_each_machine_is_checked_for_its_own_share(tmp_path: Path) -> None:
     experiment = build_experiment(from_dict(SCENARIO | {"engine": {"kind": "ray", "nodes": 4, "address": "auto"}}))
-    need = capacity.check_local_memory_capacity(experiment, tmp_path)
+    need = memory_capacity.check_local_memory_capacity(experiment, tmp_path)
     assert need is not None
-    capacity.check_cluster_ram_capacity(
+    memory_capacity.check_cluster_ram_capacity(
         experiment, need, [ClusterMachine("one", 100, [0, 1]), ClusterMachine("two", 100, [2, 3])]
     )
     with pytest.raises(CapacityError, match=r"machine two \(6 clients") as error:
-        capacity.check_cluster_ram_capacity(
+        memory_capacity.check_cluster_ram_capacity(
             experiment, need, [ClusterMachine("one", 100, [0]), ClusterMachine("two", 100, [1, 2, 3])]
         )
     assert error.value.exit_code == 4
@@ -169,7 +172,7 @@ def test_each_machine_is_checked_for_its_own_share(tmp_path: Path) -> None:
 def test_a_run_whose_share_does_not_fit_on_a_machine_stops_before_training(
     cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(capacity, "count_row_bytes", lambda *_: 10**15)
+    monkeypatch.setattr(memory_capacity, "count_row_bytes", lambda *_: 10**15)
     with pytest.raises(CapacityError, match=r"on machine .* \(8 clients"):
         fedsim.run(SCENARIO, out=tmp_path / "run", engine={"kind": "ray", "hosts": 1, "address": cluster})
     assert not (tmp_path / "run" / "rounds.csv").exists()

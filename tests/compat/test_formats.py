@@ -20,8 +20,8 @@ import pytest
 import fedsim
 from fedsim.analysis.cards.files import CARD_FORMAT, read_card_json
 from fedsim.cli import main
-from fedsim.core.formats import NewerFormatError, VersionedFormat
-from fedsim.core.state import OUTLINE, pack_state, restore_state
+from fedsim.core.file_formats import NewerFormatError, VersionedFormat
+from fedsim.core.state_serialization import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
 from fedsim.engine.run.folder import RUN_FORMAT, RunMetadata
 from fedsim.metrics.spool import Spool

@@ -16,13 +16,13 @@ from fedsim.backends.ray import reaper
 from fedsim.backends.ray.session import _start_cleanup_process
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.supported import BEYOND, FIRST
-from fedsim.system import portable
+from fedsim.system import process_resources
 
 ROOT = Path(__file__).parents[2]
 LINUX = re.compile(r"/proc\b|memfd_create|sched_getaffinity|/dev/shm|import (?:fcntl|resource)\b|prctl\(")
 """What other systems lack."""
 GUARDED = {
-    "system/portable.py",
+    "system/process_resources.py",
     "backends/shared_memory.py",
     "models/modules/shared_frozen_weights.py",
     "backends/processes/worker.py",
@@ -83,14 +83,14 @@ def test_psutil_gives_the_same_results_as_proc(tmp_path: Path, monkeypatch: pyte
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        from_proc = list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()
-        monkeypatch.setattr(portable, "PROC", tmp_path)
-        assert (list_process_tree(os.getpid()), portable.read_command_line(child.pid).strip()) == from_proc
+        from_proc = list_process_tree(os.getpid()), process_resources.read_command_line(child.pid).strip()
+        monkeypatch.setattr(process_resources, "PROC", tmp_path)
+        assert (list_process_tree(os.getpid()), process_resources.read_command_line(child.pid).strip()) == from_proc
         assert child.pid in from_proc[0]
         assert peak_rss_bytes(child.pid) > 50_000_000
         assert peak_rss_bytes() > peak_rss_bytes(child.pid)
-    assert portable.read_peak_memory(child.pid) == 0
-    assert portable.read_command_line(child.pid) == ""
+    assert process_resources.read_peak_memory(child.pid) == 0
+    assert process_resources.read_command_line(child.pid) == ""
 
 
 def test_leftover_ray_processes_are_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from fedsim.core.state import UnsavableError, flatten_state, pack_state, restore_state
+from fedsim.core.state_serialization import UnsavableError, flatten_state, pack_state, restore_state
 from fedsim.renamed import RENAMED
 
 

@@ -19,7 +19,7 @@ from fedsim.cli import COMMANDS
 from fedsim.metrics import measured, registry
 from fedsim.renamed import RENAMED
 from fedsim.scenario import from_dict
-from fedsim.scenario.types import get_allowed_values
+from fedsim.scenario.config_types import get_allowed_values
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core.state import OUTLINE, flatten_state, restore_state
+from fedsim.core.state_serialization import OUTLINE, flatten_state, restore_state
 from fedsim.engine.round.metrics import InverseProbabilityTotals, RunTotals
 from fedsim.engine.round.server_loop import TrainingState
 from fedsim.engine.run.run import execute_run

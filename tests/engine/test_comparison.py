@@ -12,15 +12,15 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import ComparedRun, Comparison, TargetMetricValue, build_comparison_tables
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import RoundsToTarget
+from fedsim.analysis.paired_statistics import RoundsToTarget
+from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray import session as ray_session
 from fedsim.core import ScenarioError
 from fedsim.data.quadratic import Quadratic
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
 from fedsim.study.compare import compare
-from fedsim.study.strategies import (
+from fedsim.study.strategy_lists import (
     build_strategy_label,
     get_compared_methods_by_label,
     load_scenario_with_strategies,

@@ -29,7 +29,7 @@ from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
 from fedsim.models.initialization import WeightsFile
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import build_model
 from fedsim.study.verify import verify
 from tests.engine.matrix import full_except
@@ -86,8 +86,10 @@ def run_plain_fedavg(mode: str, rounds: int) -> dict[str, torch.Tensor]:
             for number, size in enumerate(batches.batch_sizes.get_client_batch_sizes(0), 1):
                 examples = data.rows(one, batches.positions[:1, number - 1, :size])
                 optimizer.zero_grad()
-                with generators.restoring_generators():
-                    generators.seed_global_generators(rng.derive_rng_key(seed, "draws", round, int(client), number))
+                with random_generators.restoring_generators():
+                    random_generators.seed_global_generators(
+                        rng.derive_rng_key(seed, "draws", round, int(client), number)
+                    )
                     output = module(torch.from_numpy(np.array(examples.x[0])))
                 cross_entropy(output, torch.from_numpy(np.array(examples.y[0]))).backward()
                 optimizer.step()

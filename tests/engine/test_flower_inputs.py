@@ -15,7 +15,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends.flower.client_app import NodeApp
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.grid import HostLostError
-from fedsim.core.config.inputs import HashedInputFile
+from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.errors import InputsChangedError
 from fedsim.system.remote_folder import CheckpointURL
 

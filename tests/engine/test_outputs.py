@@ -16,7 +16,7 @@ import fedsim
 from fedsim.core import DiskError, LockedError, ScenarioError
 from fedsim.engine.run.folder import RunFolder
 from fedsim.scenario import load, scenario_hash
-from fedsim.system.portable import lock_file
+from fedsim.system.process_resources import lock_file
 
 SMALL: dict[str, Any] = {
     "name": "Small run",

@@ -26,7 +26,7 @@ from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics.peak_rss import list_process_tree
-from fedsim.system.portable import read_command_line
+from fedsim.system.process_resources import read_command_line
 from tests.engine.matrix import full_except
 from tests.faults.helpers import (
     BAD,

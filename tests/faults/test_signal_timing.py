@@ -17,21 +17,21 @@ from typing import Any, cast
 
 import pytest
 
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FOLDER, list_checkpoints
-from fedsim.engine.round import suspension
+from fedsim.engine.round import suspendable_run
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.round.suspension import Suspendable
+from fedsim.engine.round.suspendable_run import Suspendable
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute_run, open_new_run, resume
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study import batched_runs
-from fedsim.study.batch import SequentialRunner
 from fedsim.study.lanes import execute_runs_in_shared_batches
+from fedsim.study.run_execution import SequentialRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.engine.matrix import full_except
 
@@ -68,7 +68,10 @@ class SignalInjector:
     ("drive", "file", "runs"),
     [
         pytest.param(
-            lambda generators: suspension.drive_run_to_completion(generators[0]), suspension.__file__, 1, id="alone"
+            lambda generators: suspendable_run.drive_run_to_completion(generators[0]),
+            suspendable_run.__file__,
+            1,
+            id="alone",
         ),
         pytest.param(
             lambda generators: execute_runs_in_shared_batches(generators, lambda *_: None),

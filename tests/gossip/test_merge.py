@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.clients.gossip.merge import (
+from fedsim.clients.gossip.model_averaging import (
     AveragingVarianceStatistics,
     ModelAveragingInputs,
     ParameterTensorSlices,

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.clients.gossip.merge import (
+from fedsim.clients.gossip.model_averaging import (
     ModelAveragingInputs,
     ParameterTensorSlices,
     compute_tensor_means_and_variances,

@@ -31,7 +31,7 @@ def trainer_and_start(source):
 
 @pytest.fixture(autouse=True)
 def _restore_settings():
-    from fedsim.clients.numerics import restoring_gpu_settings
+    from fedsim.clients.reproducible_numerics import restoring_gpu_settings
 
     with restoring_gpu_settings():
         yield

@@ -48,7 +48,7 @@ def test_the_guide_scenario_equals_the_cpu_run_and_survives_an_interrupt():
 
 def test_the_benchmark_runs(capsys):
     from benchmarks import gpu
-    from fedsim.clients.numerics import restoring_gpu_settings
+    from fedsim.clients.reproducible_numerics import restoring_gpu_settings
 
     with restoring_gpu_settings():
         gpu.main(["CIFAR-CNN", "--examples", "2", "--rounds", "1", "--seconds", "0", "--runs", "2"])

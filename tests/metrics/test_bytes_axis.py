@@ -11,7 +11,7 @@ import pytest
 from matplotlib.figure import Figure
 
 import fedsim
-from fedsim.analysis.bands import compute_confidence_band
+from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.curves.x_axis import plot_against_bytes
 from fedsim.analysis.figures import MetricSubplot, draw_panel_grid, render_panels_png
 from fedsim.analysis.page.page import page

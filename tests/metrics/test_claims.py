@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from fedsim.analysis.cards.claims import check_claim, check_rounds_to_target_claim
-from fedsim.analysis.paired import RoundsToTarget
-from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim
+from fedsim.analysis.paired_statistics import RoundsToTarget
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim
 
 BASE = [0.50, 0.60, 0.70]
 BETTER = [0.60, 0.71, 0.80]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.analysis.curves.plot import CurveFigure, write_study_figure
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone

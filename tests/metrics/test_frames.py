@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from fedsim.analysis.frames import COLUMNS, load, load_run, load_runs, read_rounds_csv
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics import list_csv_columns
 from fedsim.metrics.rounds_csv import RoundsCsv

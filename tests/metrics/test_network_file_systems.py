@@ -18,7 +18,7 @@ from fedsim.metrics.spool import SPOOL_FILE, Spool
 from fedsim.store.database import Store
 from fedsim.store.engines import JOURNAL_VARIABLE
 from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
-from fedsim.system import filesystems, portable
+from fedsim.system import filesystems, process_resources
 from tests.metrics.conftest import done, started
 
 WRITERS, ROUNDS = 8, 25
@@ -81,7 +81,7 @@ def mount_as(kind: str, options: str, tmp_path: Path, monkeypatch: pytest.Monkey
     table.parent.mkdir(parents=True, exist_ok=True)
     point = str(folder.resolve()).replace(" ", r"\040")
     table.write_text(f"/dev/sda / ext4 rw 0 0\nauto {point} autofs rw 0 0\nserver:/lab {point} {kind} {options} 0 0\n")
-    monkeypatch.setattr(portable, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(process_resources, "PROC", tmp_path / "proc")
     filesystems.supports_cross_machine_locks.cache_clear()
     return folder
 

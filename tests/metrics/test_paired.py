@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from scipy.stats import fisher_exact
 
-from fedsim.analysis.bands import compute_confidence_band
-from fedsim.analysis.paired import (
+from fedsim.analysis.confidence_bands import compute_confidence_band
+from fedsim.analysis.paired_statistics import (
     PairedDifference,
     RoundsToTarget,
     adjust_p_values_by_holm,

@@ -13,13 +13,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.bands import compute_confidence_band
 from fedsim.analysis.comparison import ComparedRun, Comparison, build_comparison_tables
+from fedsim.analysis.confidence_bands import compute_confidence_band
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import paired_difference
+from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.paper_figure import COLUMN_WIDTH, TEXT_WIDTH, render_vector_figure
 from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, find_significantly_best_strategy
+from fedsim.analysis.run_result import RunResult
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started

@@ -9,7 +9,7 @@ import pytest
 
 from fedsim.analysis.curves.plot import CurveFigure
 from fedsim.analysis.figures import ForestPlot
-from fedsim.analysis.paired import paired_difference
+from fedsim.analysis.paired_statistics import paired_difference
 from fedsim.analysis.report import Report, build_report
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone, RunEnded

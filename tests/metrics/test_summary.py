@@ -12,7 +12,7 @@ import pytest
 from fedsim.core import DiskError
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.metrics.summary import REQUIRED_KEYS, read_summary, write_summary
-from fedsim.system.portable import read_peak_memory
+from fedsim.system.process_resources import read_peak_memory
 
 SUMMARY = {
     **dict.fromkeys(REQUIRED_KEYS, 0),

@@ -13,7 +13,7 @@ from torch import nn
 
 import fedsim
 from fedsim.backends.host import Host
-from fedsim.clients.evaluation_batch import choose_batch_size, measure_memory_per_example
+from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
 from fedsim.core import ScenarioError
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment

@@ -13,7 +13,7 @@ from fedsim.data import Partitioned
 from fedsim.engine.experiment.assembly import build_experiment as assemble
 from fedsim.models.embedding_gru import EmbeddingGru
 from fedsim.models.modules.building import build_model, build_parameter_layout
-from fedsim.models.sequences import SequenceModel
+from fedsim.models.sequence_model import SequenceModel
 from fedsim.models.transformer_tiny import TransformerTiny
 from fedsim.scenario import from_dict
 from tests.clients.fakes import ragged, train

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.select import ClientSelection
 from fedsim.participation.speeds import LogNormalSpeeds, TwoSpeeds, UniformSpeeds
 
 WORLD = EnvironmentInfo(1, 4)

@@ -9,8 +9,8 @@ import pytest
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.devices import Devices
-from fedsim.participation.fit import read_trace_availability
 from fedsim.participation.processes.trace import Trace
+from fedsim.participation.trace_fitting import read_trace_availability
 
 BEHAVIOR = {
     3: {"duration": 20, "inactive": [10, 30], "finish_time": 40, "active": [0, 25], "model": "A"},

@@ -12,7 +12,11 @@ from typer.testing import CliRunner
 from fedsim.cli.scenario.participation import participation
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.participation.config import Participation
-from fedsim.participation.fit import (
+from fedsim.participation.modulations.sine import Sine
+from fedsim.participation.processes.bernoulli import Bernoulli
+from fedsim.participation.processes.cyclic import Cyclic
+from fedsim.participation.processes.markov import Markov
+from fedsim.participation.trace_fitting import (
     AvailabilityMatrix,
     fit_cyclic_availability,
     fit_markov_availability,
@@ -21,10 +25,6 @@ from fedsim.participation.fit import (
     read_trace_availability,
     sample_availability,
 )
-from fedsim.participation.modulations.sine import Sine
-from fedsim.participation.processes.bernoulli import Bernoulli
-from fedsim.participation.processes.cyclic import Cyclic
-from fedsim.participation.processes.markov import Markov
 
 app = Typer()
 app.command()(participation)

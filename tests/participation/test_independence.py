@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from fedsim.core import EnvironmentInfo
 from fedsim.participation import get_catalog, schedule_hash
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import BetaProbabilities, TwoLevelProbabilities, UniformProbabilities
 from fedsim.participation.modulations.sine import Sine
@@ -25,7 +26,6 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict
 
 pytestmark = pytest.mark.slow

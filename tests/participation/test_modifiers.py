@@ -15,6 +15,7 @@ import pytest
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.graphs.topology import Regular
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import BetaProbabilities
 from fedsim.participation.modulations.config import Modulation
@@ -37,7 +38,6 @@ from fedsim.participation.resampling import (
     is_independent_bernoulli,
     make_cohort_sampler,
 )
-from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict, load, scenario_hash
 
 Matrix = npt.NDArray[np.bool_]

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.participation.numeric_table import read_table
 from fedsim.participation.processes.trace import Trace
-from fedsim.participation.table import read_table
 
 HEADER = "client,start_s,end_s\n"
 

@@ -13,12 +13,12 @@ from fedsim.backends.hosted_grid import WorkerPoolGrid
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.graphs.topology import Complete, EdgeList, Regular
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.staircase import Staircase
 from fedsim.participation.processes.walk import STEPS_PER_BLOCK, RandomWalkTransitions, Walk
-from fedsim.participation.select import ClientSelection
 from fedsim.scenario import from_dict
-from fedsim.server import round_blocks
+from fedsim.server import multi_round_execution
 from fedsim.study.verify import verify
 
 CHORD = ((0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2))
@@ -152,7 +152,7 @@ def test_workers_and_resume_give_identical_results(tmp_path: Path) -> None:
 def test_blocks_of_rounds_on_workers_match_serial_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Workers run the 40 rounds in two blocks, with the same metrics and checkpoints as a serial run."""
     messages: list[str] = []
-    monkeypatch.setattr(round_blocks, "TARGET_BLOCK_S", 1e9)
+    monkeypatch.setattr(multi_round_execution, "TARGET_BLOCK_S", 1e9)
     original = WorkerPoolGrid.call_nodes
 
     def call_nodes(self: Any, method: str, arguments: Any) -> Any:

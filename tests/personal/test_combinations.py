@@ -5,10 +5,10 @@ import pytest
 
 from fedsim import compression, strategies
 from fedsim.api import read
-from fedsim.clients.personal.selection import assign_shared_private_or_frozen
+from fedsim.clients.personal.private_tensor_selection import assign_shared_private_or_frozen
 from fedsim.core.personal import get_catalog
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.capacity import estimate_client_state_size
+from fedsim.engine.run.memory_capacity import estimate_client_state_size
 from fedsim.models import get_catalog as list_models
 from fedsim.models.modules.building import build_model as build_module
 from fedsim.models.modules.building import build_parameter_layout

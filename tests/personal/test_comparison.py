@@ -14,8 +14,8 @@ from fedsim.analysis.report import build_report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name
-from fedsim.study.personal_variants import add_personalization_variants
-from fedsim.study.strategies import get_compared_methods_by_label, load_scenario_with_strategies
+from fedsim.study.personalization_variants import add_personalization_variants
+from fedsim.study.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
 
 SCENARIO = {
     "name": "case",

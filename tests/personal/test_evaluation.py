@@ -12,8 +12,8 @@ import fedsim.strategies
 from fedsim.analysis.per_client import read_final_client_scores
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.run.capacity import estimate_client_state_size
-from fedsim.participation.held_out import draw_held_out_clients
+from fedsim.engine.run.memory_capacity import estimate_client_state_size
+from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import full_except
 

@@ -16,7 +16,7 @@ import torch
 import fedsim
 from fedsim.core import FedsimError
 from fedsim.data.plugin import EXTENSION_POINT
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.plugins.content_hash import hash_examples
 from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generators, seeding_global_generators
 from fedsim.plugins.reference import PythonObject
@@ -145,7 +145,7 @@ def test_seeded_generators_are_allowed() -> None:
         np.random.Philox(key=1)
 
 
-@pytest.mark.parametrize("block", [generators.restoring_generators, lambda: seeding_global_generators(1)])
+@pytest.mark.parametrize("block", [random_generators.restoring_generators, lambda: seeding_global_generators(1)])
 def test_an_evaluation_in_another_thread_waits_for_the_generators(
     block: Callable[[], AbstractContextManager[None]],
 ) -> None:

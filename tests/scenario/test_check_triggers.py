@@ -10,7 +10,7 @@ import pytest
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, from_dict
 from fedsim.scenario.checks.triggers import list_checks
-from fedsim.scenario.types import get_allowed_values, get_config_keys
+from fedsim.scenario.config_types import get_allowed_values, get_config_keys
 
 
 def has_attribute(section: str, name: str) -> bool:

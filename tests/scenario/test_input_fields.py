@@ -17,16 +17,16 @@ from safetensors.numpy import save_file
 import fedsim
 from fedsim.cli import main
 from fedsim.core import EnvironmentInfo, personal
-from fedsim.core.config import inputs as reading
-from fedsim.core.config.inputs import get_input_path_marker
+from fedsim.core.config import input_files as reading
+from fedsim.core.config.input_files import get_input_path_marker
 from fedsim.engine.experiment import build_experiment
-from fedsim.participation.buffered.file import write_arrival_schedule
+from fedsim.participation.buffered.arrival_schedule_file import write_arrival_schedule
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, hash_input_files, load, scenario_hash
-from fedsim.scenario.raw import read_scenario
-from fedsim.scenario.tree import yaml_node_to_python_value
-from fedsim.scenario.types import get_allowed_values, get_config_keys
+from fedsim.scenario.config_types import get_allowed_values, get_config_keys
+from fedsim.scenario.raw_scenario import read_scenario
+from fedsim.scenario.yaml_tree import yaml_node_to_python_value
 
 NON_INPUT_FIELDS = {
     ("Figure", "panels"),

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from fedsim.scenario.tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 from fedsim.scenario.yaml_reader import MAX_BYTES, parse_document, parse_scalar
+from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 
 
 @pytest.mark.parametrize(

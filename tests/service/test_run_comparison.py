@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.analysis.grouping import RunDescription, flatten_yaml, group_runs_by_scenario
-from fedsim.analysis.paired import paired_difference
+from fedsim.analysis.paired_statistics import paired_difference
+from fedsim.analysis.run_grouping import RunDescription, flatten_yaml, group_runs_by_scenario
 from fedsim.metrics import RoundDone, RunEnded
 from fedsim.service.downsampling import select_downsampled_indices
 from fedsim.store.database import Store

@@ -17,7 +17,7 @@ from fedsim.core.client_hooks import HookInputs, TrainedClients
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
 from fedsim.models.linear import Linear
-from fedsim.models.modules.fisher import compute_fisher_information
+from fedsim.models.modules.fisher_information import compute_fisher_information
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fisher import Fisher

@@ -17,8 +17,8 @@ import fedsim
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
-from fedsim.study.batch import PlannedRun
 from fedsim.study.cluster import dispatch
+from fedsim.study.run_execution import PlannedRun
 from fedsim.study.sweep import SweepRun, sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 

@@ -7,10 +7,10 @@ import torch
 
 import fedsim
 from fedsim.analysis.cards.claims import check_claimed_rounds_limit
-from fedsim.analysis.paired import RoundsToTarget
+from fedsim.analysis.paired_statistics import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
-from fedsim.scenario.claim import Claim
+from fedsim.scenario.paper_claim import Claim
 from fedsim.study.reproduce import read_card, reproduce
 
 # Each round multiplies the distance to the optimum by 0.5 in `slow`, and by -1.5 in `unstable`.

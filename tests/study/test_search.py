@@ -15,7 +15,7 @@ import jsonschema
 import pytest
 
 import fedsim
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict, json_schema

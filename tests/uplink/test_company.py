@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedsim.clients.memory import Memory
-from fedsim.clients.uplink import UplinkCompressor, UplinkSettings
+from fedsim.clients.uplink_compression import UplinkCompressor, UplinkSettings
 from fedsim.compression import Codec
 from fedsim.compression.qsgd import Qsgd
 from fedsim.compression.randk import RandK

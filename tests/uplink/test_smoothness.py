@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.engine.experiment.smoothness import compute_smoothness_constants
+from fedsim.engine.experiment.smoothness_constants import compute_smoothness_constants
 from fedsim.scenario import from_dict
 
 

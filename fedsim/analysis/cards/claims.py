@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, Literal
 
-from fedsim.analysis.paired import (
+from fedsim.analysis.paired_statistics import (
     CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,
@@ -15,7 +15,7 @@ from fedsim.analysis.paired import (
     log_rank_test,
     paired_difference,
 )
-from fedsim.scenario.claim import Claim
+from fedsim.scenario.paper_claim import Claim
 
 Verdict = Literal["holds", "fails", "undecided"]
 VERDICT_LABELS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undecided at this power"}

@@ -11,7 +11,7 @@ from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.figures import render_panels_png
 from fedsim.analysis.page.page import PageSection, page
-from fedsim.core.formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import escape_control_characters

@@ -15,10 +15,10 @@ from fedsim.analysis.cards.claims import (
     check_rounds_to_target_claim,
 )
 from fedsim.analysis.comparison import Comparison, build_comparison_tables, list_time_and_update_count_tables
-from fedsim.analysis.paired import t_interval
+from fedsim.analysis.paired_statistics import t_interval
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval
 from fedsim.scenario.card import Card, PublishedResult
-from fedsim.scenario.claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_metric_and_round
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, describe_metric_and_round
 
 
 @dataclass(frozen=True)

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Literal
 
 from fedsim.analysis import paper_figure
-from fedsim.analysis.bands import ConfidenceBand, compute_confidence_band
+from fedsim.analysis.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.curves.x_axis import get_metric_for_axis, replace_rounds_axis_with_metric
 from fedsim.analysis.figures import MetricSubplot, render_panels_png
 from fedsim.analysis.frames import describe_stored_run, open_database_for_reading
-from fedsim.analysis.grouping import (
+from fedsim.analysis.page import page
+from fedsim.analysis.run_grouping import (
     RunDescription,
     SameScenarioRunGroup,
     describe_excluded_runs,
@@ -23,8 +24,7 @@ from fedsim.analysis.grouping import (
     flatten_yaml,
     group_runs_by_scenario,
 )
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.page import page
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_bounds
 from fedsim.plugins.suggestions import did_you_mean

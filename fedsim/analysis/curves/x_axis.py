@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
+from fedsim.analysis.confidence_bands import ConfidenceBand, Rounds, Vector, compute_confidence_band
 from fedsim.analysis.figures import MetricSubplot
 from fedsim.metrics.registry import get_metric_or_placeholder
 

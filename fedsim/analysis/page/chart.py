@@ -11,7 +11,7 @@ from html import escape
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.bands import ConfidenceBand
+from fedsim.analysis.confidence_bands import ConfidenceBand
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
 from fedsim.analysis.page.axis import ChartAxis
 from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder

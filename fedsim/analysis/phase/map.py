@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import ConfidenceInterval, t_interval
+from fedsim.analysis.paired_statistics import ConfidenceInterval, t_interval
 from fedsim.analysis.phase.cells import PhaseDiagramAxis, PhaseDiagramCell
+from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import TextTable
 from fedsim.core.contracts import Vector
 

@@ -16,7 +16,7 @@ from flwr.supercore.object_ref import load_app
 from fedsim.core import ScenarioError
 from fedsim.plugins.source_files import is_library_file
 from fedsim.plugins.stale_modules import find_edited_files
-from fedsim.scenario.messages import did_you_mean
+from fedsim.scenario.error_messages import did_you_mean
 
 KEY_VALUE_PATTERN = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
 """One `key=value` pair of `--run-config`, in Flower's syntax."""

@@ -19,8 +19,8 @@ from flwr.common.constant import ErrorCode
 from flwr.supercore.task_identity import TaskIdentity
 
 from fedsim.backends.flower.app_folder import FlowerApp, import_app_component
-from fedsim.clients import numerics
-from fedsim.clients.custom.generators import seed_generators
+from fedsim.clients import reproducible_numerics
+from fedsim.clients.custom.random_generators import seed_generators
 from fedsim.core import ScenarioError
 
 RUN_ID, SERVER_ID = 1, 1
@@ -34,7 +34,7 @@ class AppHost:
     """Loads a Flower app's ClientApp and runs it on the messages for any of the app's simulated nodes."""
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
-        numerics.set_reproducible_numerics()
+        reproducible_numerics.set_reproducible_numerics()
         set_flower_task_identity()
         self.seed = seed
         self.folder = app.folder

@@ -23,7 +23,7 @@ from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, Rem
 from fedsim.backends.flower.app_participation import AppParticipation
 from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
-from fedsim.clients.custom.generators import (
+from fedsim.clients.custom.random_generators import (
     get_generator_states,
     restore_generator_states,
     temporarily_seed_random_generators,

@@ -24,9 +24,9 @@ from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
-from fedsim.clients.custom.generators import get_generator_states, restore_generator_states
 from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
 from fedsim.clients.custom.model import FlatVectorModule
+from fedsim.clients.custom.random_generators import get_generator_states, restore_generator_states
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters
 from fedsim.core.flower_project import FlowerProject, find_learning_rate_option

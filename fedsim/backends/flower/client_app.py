@@ -17,10 +17,10 @@ from flwr.clientapp import ClientApp
 
 from fedsim.backends import arrays, records
 from fedsim.backends.host import Host
-from fedsim.clients.custom.states import ClientStateStore
+from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core.config.inputs import HashedInputFile
+from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.sums import DELTA
 from fedsim.system.remote_folder import CheckpointURL, call_node_with_remote_checkpoint
 

@@ -20,7 +20,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends import records
 from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
-from fedsim.core.config.inputs import HashedInputFile, describe_input_changes
+from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
 POLL_INTERVAL_S, CONNECTION_CHECK_S, WAIT_NOTICE_S = 0.02, 1.0, 10.0

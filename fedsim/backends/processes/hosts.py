@@ -25,7 +25,7 @@ from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMe
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
-from fedsim.system.portable import count_oom_kills
+from fedsim.system.process_resources import count_oom_kills
 from fedsim.system.signals import get_stop_signals
 
 START_TIMEOUT_S = 300.0

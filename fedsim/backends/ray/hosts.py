@@ -28,7 +28,7 @@ from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMe
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
-from fedsim.system.portable import count_oom_kills, read_command_line, read_free_ram
+from fedsim.system.process_resources import count_oom_kills, read_command_line, read_free_ram
 
 HEARTBEAT_READ_TIMEOUT_S = 2.0
 """Time limit for reading a heartbeat from the cluster's control service."""

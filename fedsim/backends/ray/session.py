@@ -25,7 +25,7 @@ from fedsim.backends.ray.cluster import check_reachable
 from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
-from fedsim.system import cgroup, portable
+from fedsim.system import cgroup, process_resources
 from fedsim.system.signals import get_stop_signals
 
 FIXED_ENVIRONMENT = {
@@ -92,10 +92,10 @@ def choose_ray_temp_folder() -> str:
 def build_local_resources(cpus: int) -> dict[str, int]:
     """Return the `ray.init` arguments for a local session with `cpus` actors, within this process's memory limit."""
     # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
-    resources = {"num_cpus": max(cpus, portable.count_usable_cores())}
-    if cgroup.read_free_memory(portable.PROC) is not None:
+    resources = {"num_cpus": max(cpus, process_resources.count_usable_cores())}
+    if cgroup.read_free_memory(process_resources.PROC) is not None:
         # Ray's default is 30% of the memory, but Ray does not see the limit of a Slurm job.
-        size = min(0.3 * portable.read_free_ram(), 0.95 * portable.read_free_shared_memory())
+        size = min(0.3 * process_resources.read_free_ram(), 0.95 * process_resources.read_free_shared_memory())
         resources["object_store_memory"] = max(SMALLEST_OBJECT_STORE, int(size))
     return resources
 

@@ -26,7 +26,7 @@ def resume(
     from rich.console import Console
 
     from fedsim.core import NonFiniteError
-    from fedsim.engine.run.bucket import resolve_run_folder
+    from fedsim.engine.run.remote_storage import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
     from fedsim.metrics.summary import read_summary

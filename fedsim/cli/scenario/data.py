@@ -103,7 +103,7 @@ def _list_datasets() -> None:
 def _download_dataset(name: str | None, local_files: Path | None, source: str | None) -> None:
     from fedsim.core.errors import ScenarioError
     from fedsim.data.sources import get_catalog
-    from fedsim.scenario.messages import did_you_mean
+    from fedsim.scenario.error_messages import did_you_mean
 
     datasets = get_catalog()
     if name is None:

@@ -63,7 +63,7 @@ def listing(
     --------
     fedsim list strategies
     """
-    from fedsim.scenario.messages import did_you_mean
+    from fedsim.scenario.error_messages import did_you_mean
 
     catalogs = _collect_component_catalogs()
     if what is not None and what not in catalogs:
@@ -97,7 +97,7 @@ def _describe_entry_point(point: EntryPoint) -> str:
 
 def _format_component_table(members: Mapping[str, type], width: int | None, locations: Mapping[str, str]) -> list[str]:
     """Return one aligned line per component, with its name and description, wrapped to `width` if given."""
-    from fedsim.scenario.types import get_docstring_summary_line
+    from fedsim.scenario.config_types import get_docstring_summary_line
 
     column = max(map(len, members), default=0) + 4
     lines = []

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from fedsim.core.contracts import Ids
-    from fedsim.participation.buffered.jobs import ServerStep
+    from fedsim.participation.buffered.arrival_schedule import ServerStep
     from fedsim.participation.schedules.statistics import ScheduleSummary
     from fedsim.scenario import Scenario
 
@@ -165,7 +165,12 @@ def _fit_process_to_availability_trace(
     Prints the `participation:` section for a scenario and the errors of the fit, and plots the trace and the fit.
     """
     from fedsim.core import ScenarioError
-    from fedsim.participation.fit import FIT_FUNCTIONS, fit_process_to_trace, read_trace_availability, save_fit_plot
+    from fedsim.participation.trace_fitting import (
+        FIT_FUNCTIONS,
+        fit_process_to_trace,
+        read_trace_availability,
+        save_fit_plot,
+    )
     from fedsim.system.terminal import escape_control_characters
 
     if trace is None:

@@ -35,7 +35,7 @@ def schedule(
     count = rounds or loaded.rounds
     if loaded.buffered_server is not None:
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
-        from fedsim.participation.buffered.file import write_arrival_schedule
+        from fedsim.participation.buffered.arrival_schedule_file import write_arrival_schedule
 
         arrivals = build_experiment(replace(loaded, rounds=count)).update_arrival_schedule
         digest = write_arrival_schedule(out, arrivals, count)

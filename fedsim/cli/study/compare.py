@@ -100,8 +100,8 @@ def compare(
     from fedsim.study import forking
 
     with forking.prestart_fork_server(seeds, parallel):
-        from fedsim.study.personal_variants import add_personalization_variants
-        from fedsim.study.strategies import append_scenario_variants, load_scenario_with_strategies
+        from fedsim.study.personalization_variants import add_personalization_variants
+        from fedsim.study.strategy_lists import append_scenario_variants, load_scenario_with_strategies
 
         overrides: Sequence[str | tuple[str, Any]] = collect_scenario_overrides(set_, device)
         entries = append_scenario_variants(scenario, strategies, variant or [], overrides)

@@ -63,7 +63,7 @@ def phase(
     --------
     fedsim phase mine.yaml --x participation.probabilities=0.1,0.5 --y client.batch_size=4,16 --trials 1 --set rounds=10
     """
-    from fedsim.study.axes import parse_grid_size, parse_phase_diagram_axis
+    from fedsim.study.phase_diagram_axes import parse_grid_size, parse_phase_diagram_axis
 
     columns, rows = parse_grid_size(grid)
     x_axis, y_axis = parse_phase_diagram_axis("--x", x, columns), parse_phase_diagram_axis("--y", y, rows)

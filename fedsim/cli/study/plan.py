@@ -10,7 +10,7 @@ from fedsim.cli.options import ScenarioArgument, SetOption
 
 if TYPE_CHECKING:
     from fedsim.scenario import ValueWithSource
-    from fedsim.study.plan import RunEstimate, TrialRunTimings
+    from fedsim.study.resource_estimates import RunEstimate, TrialRunTimings
 
 
 def plan(
@@ -32,7 +32,7 @@ def plan(
 
     loaded = load(scenario, set_ or [])
 
-    from fedsim.study.plan import estimate_run_resources
+    from fedsim.study.resource_estimates import estimate_run_resources
 
     estimate = estimate_run_resources(loaded, probe_rounds=probe_rounds)
     sections = (
@@ -80,7 +80,7 @@ def _describe_cohort_sizes(estimate: RunEstimate) -> list[str]:
 
 
 def _format_memory_and_disk_needs(estimate: RunEstimate) -> list[str]:
-    from fedsim.engine.run.capacity import format_bytes
+    from fedsim.engine.run.memory_capacity import format_bytes
 
     rows = [(need.name, format_bytes(need.nbytes), need.resource, need.note) for need in estimate.requirements]
     width = max(len(row[0]) for row in rows)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.analysis.outcome import RunResult
+    from fedsim.analysis.run_result import RunResult
     from fedsim.scenario import Scenario
 
 

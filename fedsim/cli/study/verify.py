@@ -28,7 +28,7 @@ def verify(
     fedsim verify runs/short
     """
     if replay_scalars:
-        from fedsim.study.replay import replay
+        from fedsim.study.zeroth_order_replay import replay
 
         result = replay(folder, rounds)
     else:

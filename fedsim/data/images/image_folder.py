@@ -13,7 +13,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import FOLDER_SUFFIX, InputPath, iterate_files, resolve_path
+from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, iterate_files, resolve_path
 from fedsim.data.config import DatasetConfig
 from fedsim.data.lazy import Array, LazyData, attach_lazy_example_reader, create_row_number_placeholders
 from fedsim.data.partitioned import hold_out_per_client

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Annotated
 
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.data.partitions.config import Partition, PoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.plugin import EXTENSION_POINT

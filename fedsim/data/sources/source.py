@@ -18,7 +18,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.sources.archives import compute_checksum, extract
 from fedsim.data.sources.downloads import Download
 from fedsim.data.sources.packages import run_package_manager
-from fedsim.system.portable import lock_file
+from fedsim.system.process_resources import lock_file
 
 DOWNLOAD_ORIGINS = ("publisher", "packages")
 """The places from which a dataset can be downloaded: the values of `--source` and `FEDSIM_DATA_SOURCE`."""

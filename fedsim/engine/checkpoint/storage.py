@@ -29,8 +29,15 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.formats import VersionedFormat
-from fedsim.core.state import OUTLINE, UnsavableError, flatten_state, pack_state, restore_state, save_arrays
+from fedsim.core.file_formats import VersionedFormat
+from fedsim.core.state_serialization import (
+    OUTLINE,
+    UnsavableError,
+    flatten_state,
+    pack_state,
+    restore_state,
+    save_arrays,
+)
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import check_path, create_folder_atomically
 from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files

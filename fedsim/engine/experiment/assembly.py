@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.clients.sketch import MAX_UNPROJECTED_SIZE
+from fedsim.clients.random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import (
     ClientData,
     FedsimError,
@@ -18,7 +18,7 @@ from fedsim.core import (
     ScenarioError,
     TargetSpec,
 )
-from fedsim.core.config.inputs import HashedInputFile, require_unchanged_input_files
+from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
 from fedsim.core.config.stored_input import is_loading_run_from_old_release, is_loading_saved_scenario
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
@@ -26,7 +26,7 @@ from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.reading.targets import convert_labels_to_regression_targets, require_binary_targets
 from fedsim.engine.experiment import uplink
-from fedsim.engine.experiment.arrivals import check_arrival_schedule, is_arrival_schedule_synchronous
+from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.components import Experiment, build_environment_info
 from fedsim.engine.experiment.reported_metrics import explain_missing_metric
 from fedsim.models import Model
@@ -34,7 +34,7 @@ from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_round
 from fedsim.participation.devices import Devices, build_process_and_clock
-from fedsim.participation.held_out import ProcessWithoutHeldOutClients, draw_held_out_clients
+from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.resampling import is_independent_bernoulli, make_cohort_sampler
 from fedsim.participation.simulator import count_local_steps
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files

@@ -21,11 +21,11 @@ from fedsim.clients.client_evaluation import (
 from fedsim.clients.evaluation import EvaluationRunner, Evaluator, convert_to_reported_metric_names
 from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.core.rng import Mask
-from fedsim.core.segments import ParameterRoles
 from fedsim.metrics.client_scores import ClientScores, average_by_rounds_absent
 from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
-from fedsim.participation.held_out import draw_held_out_clients
+from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
 

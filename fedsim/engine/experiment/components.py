@@ -13,16 +13,16 @@ from flwr.app import RecordDict
 
 from fedsim.backends import records
 from fedsim.backends.host import HostSettings
-from fedsim.clients import gpu, numerics
+from fedsim.clients import gpu, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
-from fedsim.clients.custom.work import UserClassTrainingFactory
+from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.evaluation_batch import DEFAULT_BATCH_SIZE
+from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.clients.personal.trainer import create_trainer
-from fedsim.clients.sketch import RandomProjection
+from fedsim.clients.random_projection import RandomProjection
 from fedsim.clients.training import Trainer
-from fedsim.clients.uplink import UplinkSettings
+from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core import (
     ClientData,
     ClientHooks,
@@ -36,19 +36,19 @@ from fedsim.core import (
     Task,
 )
 from fedsim.core.clusters import ClusterRule
-from fedsim.core.config.inputs import HashedInputFile, resolve_path
+from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_flower_project
 from fedsim.core.sums import DELTA
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.data import QuadraticData
 from fedsim.engine.experiment import uplink as compression
-from fedsim.engine.experiment.arrivals import build_arrival_schedule
+from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
-from fedsim.participation.buffered.jobs import ArrivalSchedule
+from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
 from fedsim.participation.buffered.simulator import BufferedParticipationSimulator
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.simulator import ParticipationSimulator, count_local_steps
@@ -57,7 +57,7 @@ from fedsim.scenario.sections import get_requested_device, requires_deterministi
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
-from fedsim.server.clusters import ClusterStrategy
+from fedsim.server.client_clusters import ClusterStrategy
 from fedsim.server.flower_builtin import FlowerBuiltinStrategy
 from fedsim.server.gossip import GossipStrategy
 from fedsim.server.probe import BiasVarianceProbe
@@ -281,7 +281,7 @@ class Experiment:
 
         There it supplies the shapes of the model's parameters, the initial model and estimates of the training cost.
         """
-        numerics.set_reproducible_numerics()
+        reproducible_numerics.set_reproducible_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hide_gpus_if_device_is_cpu(self.device):

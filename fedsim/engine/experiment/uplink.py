@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.clients.uplink import UplinkSettings
+from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.compression import Codec
 from fedsim.compression.none import NoCompression
 from fedsim.core import ClientData, Cohort, Population, Rule, ScenarioError
 from fedsim.core.codec import VALUE_BYTES
-from fedsim.engine.experiment import smoothness
+from fedsim.engine.experiment import smoothness_constants
 from fedsim.scenario import Scenario
 
 
@@ -23,7 +23,7 @@ def build_uplink_settings(scenario: Scenario, data: ClientData, population: Popu
     if codec is None:
         return None
     rescales = codec.feedback != "none" and scenario.rescales_stored_updates
-    scales = smoothness.compute_ef21w_client_scales(codec.weights, data, population.weights, scenario.model)
+    scales = smoothness_constants.compute_ef21w_client_scales(codec.weights, data, population.weights, scenario.model)
     return UplinkSettings(codec, scenario.seed, scales, rescales)
 
 

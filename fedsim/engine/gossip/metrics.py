@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedsim.clients.evaluation import convert_to_reported_metric_names
-from fedsim.clients.gossip.merge import ParameterTensorSlices
+from fedsim.clients.gossip.model_averaging import ParameterTensorSlices
 from fedsim.clients.gossip.node import GossipSettings
 from fedsim.core import Layout
 from fedsim.core.sums import sum_statistics_exactly

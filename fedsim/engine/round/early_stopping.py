@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import isnan, nan
 
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 from fedsim.metrics.registry import higher_is_better
 from fedsim.scenario import EarlyStoppingConfig
 

@@ -15,11 +15,11 @@ from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork
 from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.suspension import PendingRound, Suspendable
+from fedsim.engine.round.suspendable_run import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv

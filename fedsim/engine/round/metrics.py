@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
+from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.messages import PAYLOAD_BYTES
-from fedsim.core.state import SAVED_AS
+from fedsim.core.state_serialization import SAVED_AS
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import RoundResult

@@ -12,7 +12,7 @@ from fedsim.engine.experiment.assembly import is_main_thread
 from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import AutoEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import to_serial_engine
-from fedsim.system.portable import count_usable_cores
+from fedsim.system.process_resources import count_usable_cores
 
 HOST_STARTUP_S = 3.0
 """The approximate time to start the worker processes, in seconds."""

@@ -18,8 +18,8 @@ from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_flower_project
-from fedsim.engine.run.description import summarize_timing
 from fedsim.engine.run.folder import ROUNDS_FILE, SCENARIO_FILE, SUMMARY_FILE, RunFolder, create_run_folder
+from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.registry import list_csv_columns

@@ -20,7 +20,7 @@ from fedsim.backends.host import HostSettings
 from fedsim.backends.ray.session import START_TIMEOUT_S, open_ray_session, pausing_garbage_collection
 from fedsim.core import ClientData, ClusterLostError
 from fedsim.engine.experiment import Experiment
-from fedsim.system.portable import count_usable_cores
+from fedsim.system.process_resources import count_usable_cores
 from fedsim.system.signals import get_stop_signals
 
 

@@ -17,13 +17,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.core.config.inputs import HashedInputFile, describe_input_changes, rehash_input_files, resolve_path
+from fedsim.core.config.input_files import HashedInputFile, describe_input_changes, rehash_input_files, resolve_path
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.local_training import TUNED_KERNELS
-from fedsim.core.state import save_arrays
+from fedsim.core.state_serialization import save_arrays
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
@@ -31,9 +31,9 @@ from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
 from fedsim.scenario.hashing import list_current_and_legacy_hashes
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
-from fedsim.scenario.raw import Overrides
+from fedsim.scenario.raw_scenario import Overrides
 from fedsim.system.files import atomic_write, check_path, remove_temporary_files, reporting_disk_errors
-from fedsim.system.portable import lock_file
+from fedsim.system.process_resources import lock_file
 
 SCENARIO_FILE, ROUNDS_FILE, PARAMS_FILE, SUMMARY_FILE = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
 LOCK_FILE, METADATA_FILE, CODE_FOLDER, ERROR_LOG = ".lock", outputs.RUN_INFO_FILE, "code", "error.log"

@@ -11,17 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_notice
-from fedsim.clients import gpu, numerics
+from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import choose_engine
-from fedsim.engine.run.capacity import (
-    CLUSTER_RAM,
-    check_cluster_ram_capacity,
-    check_local_memory_capacity,
-    estimate_memory_footprint,
-)
 from fedsim.engine.run.gpu_hosts import (
     place_hosts_on_local_gpus,
     place_hosts_on_ray_gpus,
@@ -29,13 +23,19 @@ from fedsim.engine.run.gpu_hosts import (
     require_cuda_if_requested,
     suggest_gpu,
 )
+from fedsim.engine.run.memory_capacity import (
+    CLUSTER_RAM,
+    check_cluster_ram_capacity,
+    check_local_memory_capacity,
+    estimate_memory_footprint,
+)
 from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEngine, SerialEngine
 from fedsim.scenario.sections import DEFAULT_HOSTS, get_requested_device
 from fedsim.server.base import ServerStrategy
 from fedsim.server.strategy import RuleStrategy
-from fedsim.system.portable import count_usable_cores
+from fedsim.system.process_resources import count_usable_cores
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid as FlowerGrid
@@ -113,7 +113,7 @@ def _open_serial_backend(experiment: Experiment, memory_folder: Path | None) -> 
     from fedsim.backends.serial import SerialGrid
 
     plan = experiment.build_host_plan(memory_folder=memory_folder)
-    with numerics.restoring_gpu_settings() if plan.device == "cuda" else nullcontext():
+    with reproducible_numerics.restoring_gpu_settings() if plan.device == "cuda" else nullcontext():
         grid = SerialGrid(plan, experiment.data, experiment.num_nodes)
         grid.device = plan.device
         yield grid
@@ -259,7 +259,7 @@ def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy
     )
     if not is_sequential or not isinstance(grid, WorkerPoolGrid) or not isinstance(strategy, RuleStrategy):
         return grid
-    from fedsim.server.round_blocks import MultiRoundBackend
+    from fedsim.server.multi_round_execution import MultiRoundBackend
 
     block_grid = MultiRoundBackend(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     block_grid.device = grid.device

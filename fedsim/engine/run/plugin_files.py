@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.core import FedsimError
-from fedsim.core.config.inputs import resolve_local_path
+from fedsim.core.config.input_files import resolve_local_path
 from fedsim.engine.run.folder import CODE_FOLDER, ERROR_LOG, RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import collect_plugin_sources

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.inputs import HashedInputFile, resolve_path
+from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
@@ -43,7 +43,7 @@ from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
-from fedsim.scenario.raw import Overrides
+from fedsim.scenario.raw_scenario import Overrides
 from fedsim.store.missing_rounds import read_round_events
 from fedsim.system.files import remove_temporary_files
 from fedsim.system.signals import StopSignals, get_stop_signals

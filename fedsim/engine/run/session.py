@@ -17,9 +17,9 @@ import numpy.typing as npt
 
 from fedsim.backends.grid import HostLostError
 from fedsim.backends.hosted_grid import WorkerPoolGrid
-from fedsim.clients import gpu, numerics
+from fedsim.clients import gpu, reproducible_numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
-from fedsim.core.config.inputs import describe_input_changes, rehash_input_files
+from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
@@ -33,18 +33,9 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.loop import AnyRoundLoop, RunState, noop_phase_callback
 from fedsim.engine.round.server_loop import ServerLoop
-from fedsim.engine.round.suspension import Suspendable, drive_run_to_completion
-from fedsim.engine.run.bucket import upload_run_files
+from fedsim.engine.round.suspendable_run import Suspendable, drive_run_to_completion
 from fedsim.engine.run.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.engine.run.client_models import write_client_models
-from fedsim.engine.run.description import (
-    build_run_started_event,
-    describe_machine,
-    explain_run_without_participants,
-    find_software_versions,
-    format_scenario_header,
-    summarize_timing,
-)
 from fedsim.engine.run.folder import (
     CLIENT_MODELS_FILE,
     PREPROCESSING_FILE,
@@ -65,6 +56,15 @@ from fedsim.engine.run.previous_result import (
     format_database_gap_warning,
     remove_backup,
     resend_rounds_to_database,
+)
+from fedsim.engine.run.remote_storage import upload_run_files
+from fedsim.engine.run.run_description import (
+    build_run_started_event,
+    describe_machine,
+    explain_run_without_participants,
+    find_software_versions,
+    format_scenario_header,
+    summarize_timing,
 )
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, list_csv_columns, list_reported_metrics
 from fedsim.metrics.outputs import resolve_run_database_address
@@ -530,7 +530,7 @@ class RunSession:
             "timing": summarize_timing(loop.timing_history if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak_memory_bytes or peak_rss_bytes(),
             "engine": {**self.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
-            "machine": {**numerics.set_reproducible_numerics(), "device": self.device},
+            "machine": {**reproducible_numerics.set_reproducible_numerics(), "device": self.device},
             "versions": find_software_versions(scenario),
             "store": self.store,
             "folder": os.path.abspath(self.destination or self.folder.path),

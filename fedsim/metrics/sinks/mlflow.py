@@ -25,7 +25,7 @@ from fedsim.metrics.sinks.tracking import (
     flatten_settings,
     hide_passwords,
 )
-from fedsim.system.portable import lock_file
+from fedsim.system.process_resources import lock_file
 
 log = logging.getLogger(__name__)
 

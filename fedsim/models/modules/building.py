@@ -18,7 +18,7 @@ from fedsim.core.rng import derive_rng_key
 from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constant_buffers, set_training_mode
 from fedsim.models.modules.input_output_hooks import add_input_output_hooks
 from fedsim.models.modules.weight_files import load_initial_weights
@@ -109,8 +109,8 @@ def _build_seeded_module(
 ) -> nn.Module:
     """Build a module with the global random generators seeded by `key`, and check that it can be trained."""
     dtype = torch.int64 if tokens else torch.float32
-    with generators.restoring_generators():
-        generators.seed_global_generators(key)
+    with random_generators.restoring_generators():
+        random_generators.seed_global_generators(key)
         try:
             module: Any = config.build_module(input_shape, num_classes)
             is_module = isinstance(module, nn.Module)
@@ -126,7 +126,7 @@ def _build_seeded_module(
             raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
         if not is_module:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
-        if generators.was_torch_generator_reseeded(key):
+        if random_generators.was_torch_generator_reseeded(key):
             raise ScenarioError(
                 f"model: {config.name} seeds torch's global generator; remove that call, because fedsim seeds the "
                 "generator with the run's seed so that each seed gets different initial weights"
@@ -148,8 +148,8 @@ def _build_seeded_module(
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
         # clients a worker process has trained before.
         torch._C._jit_set_profiling_mode(False)
-    with generators.restoring_generators():
-        generators.seed_global_generators(key)
+    with random_generators.restoring_generators():
+        random_generators.seed_global_generators(key)
         mark_constant_buffers(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=dtype))
     built: nn.Module = module
     return built

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 
-from fedsim.models.modules.tracing import trace
+from fedsim.models.modules.fx_tracing import trace
 
 _FLATTEN_OPS: frozenset[Any] = frozenset({"flatten", "view", "reshape", torch.flatten, torch.reshape})
 _RELU_OPS: frozenset[Any] = frozenset({"relu", "relu_", torch.relu, torch.relu_, functional.relu, functional.relu_})

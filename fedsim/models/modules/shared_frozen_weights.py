@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedsim.system.portable import release_freed_memory
+from fedsim.system.process_resources import release_freed_memory
 
 MIN_SHARED_TENSOR_BYTES = 256 << 10
 """The minimum size in bytes of a frozen parameter that is shared between processes. Smaller ones include those that

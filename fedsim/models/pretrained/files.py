@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 
 _SETTINGS_PATTERNS = ("*.json", "*.txt", "*.model", "*.jinja", "*.tiktoken")
 """The name patterns of a model's files for its configuration, its tokenizer and its image processor."""

@@ -9,9 +9,9 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.inputs import InputPath, resolve_path
-from fedsim.core.config.tagged import TaggedConfigUnion
-from fedsim.participation.buffered.file import read_arrival_schedule
+from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.config.tagged_unions import TaggedConfigUnion
+from fedsim.participation.buffered.arrival_schedule_file import read_arrival_schedule
 
 NonNegativeInt = Annotated[int, Ge(0)]
 

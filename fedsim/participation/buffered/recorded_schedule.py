@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Vector
-from fedsim.participation.buffered.jobs import ServerStep, TrainingJob
+from fedsim.participation.buffered.arrival_schedule import ServerStep, TrainingJob
 
 
 @dataclass(frozen=True, eq=False)

@@ -24,8 +24,8 @@ import numpy as np
 
 from fedsim.core import ParticipationProcess, ScenarioError, rng
 from fedsim.core.contracts import Vector
+from fedsim.participation.buffered.arrival_schedule import DROP_REASONS, DropReason, ServerStep, TrainingJob
 from fedsim.participation.buffered.config import BufferedServer
-from fedsim.participation.buffered.jobs import DROP_REASONS, DropReason, ServerStep, TrainingJob
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import FullParticipationProcess

@@ -7,7 +7,7 @@ from functools import cached_property
 
 import numpy as np
 
-from fedsim.participation.buffered.jobs import (
+from fedsim.participation.buffered.arrival_schedule import (
     ArrivalSchedule,
     ScheduleCursor,
     add_server_step_to_schedule_hash,

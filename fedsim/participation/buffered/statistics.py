@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation.buffered.jobs import ServerStep, list_client_ids_of_jobs
+from fedsim.participation.buffered.arrival_schedule import ServerStep, list_client_ids_of_jobs
 
 NUM_JOBS_TO_PLOT = 400
 """The timeline plot shows the first server steps, until they contain this many training jobs."""

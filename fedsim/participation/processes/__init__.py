@@ -6,7 +6,7 @@ from functools import cache
 from typing import Annotated
 
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.config.tagged import OneOf
+from fedsim.core.config.tagged_unions import OneOf
 from fedsim.participation.config import Participation
 from fedsim.participation.plugin import EXTENSION_POINT
 

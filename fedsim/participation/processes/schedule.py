@@ -10,7 +10,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
-from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.contracts import Ids
 from fedsim.participation.config import Participation
 from fedsim.participation.schedules.file import SavedSchedule, read_schedule

@@ -14,10 +14,10 @@ from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_rng_key
 from fedsim.participation import periodicity
+from fedsim.participation.client_selection import sample_clients
 from fedsim.participation.config import Participation, build_nested_process_environment, prefix_error_keys
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullParticipationProcess
-from fedsim.participation.select import sample_clients
 
 ESTIMATION_ROUNDS = 4096
 """The number of rounds that are simulated to estimate participation probabilities that have no closed form."""

@@ -10,12 +10,12 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.inputs import InputPath, resolve_path
+from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
-from fedsim.participation.table import find_unknown_clients, read_table
+from fedsim.participation.numeric_table import find_unknown_clients, read_table
 from fedsim.tabular.numbers import DecimalMark
 
 

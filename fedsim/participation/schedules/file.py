@@ -26,9 +26,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ParticipationProcess, ScenarioError
-from fedsim.core.config.inputs import FileSignature, read_file_size_and_timestamps
+from fedsim.core.config.input_files import FileSignature, read_file_size_and_timestamps
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.participation.simulator import ScheduleHash, pack_cohort_bits
 from fedsim.system.files import TEMPORARY_SUFFIX, fsync_folder, reporting_disk_errors
 

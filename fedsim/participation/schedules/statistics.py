@@ -12,11 +12,11 @@ import numpy.typing as npt
 
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Vector
+from fedsim.participation.client_selection import ClientSamplingProcess
 from fedsim.participation.processes.bernoulli import BernoulliProcess
 from fedsim.participation.processes.full import FullParticipationProcess
 from fedsim.participation.processes.markov import MarkovProcess
 from fedsim.participation.processes.uniform import UniformProcess
-from fedsim.participation.select import ClientSamplingProcess
 
 Counts = npt.NDArray[np.int64]
 MAX_HEAT_MAP_ROWS, MAX_HEAT_MAP_COLUMNS = 240, 480

@@ -16,9 +16,9 @@ from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Str
 from fedsim.core.clusters import ClusterRule
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
-from fedsim.scenario.checks.strategy.clusters import check_per_cluster_aggregation_rules
+from fedsim.scenario.checks.strategy.clustered_strategies import check_per_cluster_aggregation_rules
 from fedsim.scenario.checks.triggers import ProblemIterator, get_config_field_defaults, list_checks, register_check
-from fedsim.scenario.messages import did_you_mean
+from fedsim.scenario.error_messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000
 """The maximum number of clients. One round of a schedule, at one bit per client, then takes 12 MB."""

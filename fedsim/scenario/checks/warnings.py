@@ -13,7 +13,7 @@ from fedsim.scenario.checks.no_participants import explain_no_updates
 from fedsim.scenario.checks.triggers import get_config_field_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
-from fedsim.scenario.tree import find_yaml_node_or_ancestor
+from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor
 
 
 def explain_missing_participants(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:

@@ -15,15 +15,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.core import ClusterLostError, FedsimError
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 from fedsim.engine.run.folder import SCENARIO_FILE
 from fedsim.metrics.spool import SPOOL_FILE
 from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.store.sink import write_spool_file_to_database
-from fedsim.study.batch import (
+from fedsim.study.cluster.connection import connected_to_cluster
+from fedsim.study.cluster.file_transfer import InputFileUploader, pack_folder, replace_run_folder_files
+from fedsim.study.cluster.remote_task import FinishedRun, RemoteTask, run_remote_task
+from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
+from fedsim.study.run_execution import (
     CRASH_EXIT_CODE,
     DATABASE_FILE,
     JobsByIndex,
@@ -33,10 +37,6 @@ from fedsim.study.batch import (
     read_summary_or_empty,
     with_shared_results_database,
 )
-from fedsim.study.cluster.connection import connected_to_cluster
-from fedsim.study.cluster.file_transfer import InputFileUploader, pack_folder, replace_run_folder_files
-from fedsim.study.cluster.remote_task import FinishedRun, RemoteTask, run_remote_task
-from fedsim.study.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
 from fedsim.system.signals import StopSignals
 
 if TYPE_CHECKING:

@@ -7,10 +7,9 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import VersionCheck, read_software_versions
-from fedsim.core.config.inputs import using_transferred_files
-from fedsim.study.batch import JobsByIndex, SequentialRunner
+from fedsim.core.config.input_files import using_transferred_files
 from fedsim.study.cluster.file_transfer import (
     FileContents,
     download_input_files,
@@ -19,6 +18,7 @@ from fedsim.study.cluster.file_transfer import (
     unpack_files,
 )
 from fedsim.study.lanes import execute_runs_in_shared_batches
+from fedsim.study.run_execution import JobsByIndex, SequentialRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 
 

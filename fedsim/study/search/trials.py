@@ -13,14 +13,14 @@ from statistics import fmean, median
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import load_run, read_rounds_csv
-from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
-from fedsim.scenario.checks.searches import ParsedHyperparameterSearch, SearchRange
-from fedsim.study.axes import is_scenario_valid_with_value
+from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
+from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.search.objective import check_metric_is_reported, remove_early_stopping_target
 
 if TYPE_CHECKING:

@@ -18,18 +18,18 @@ import numpy as np
 
 from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
-from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.per_client import get_global_model_metric
+from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.tables import format_settings
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.core import FedsimError, Problem, ScenarioError
-from fedsim.core.config.spelling import replace_key_aliases, resolve_field_name
+from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.metrics.registry import MAIN_METRICS, explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
+from fedsim.scenario.config_types import get_config_keys
+from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
-from fedsim.scenario.messages import did_you_mean, format_value
-from fedsim.scenario.types import get_config_keys
-from fedsim.study.batch import PlannedRun, split_finished_and_pending_runs
+from fedsim.study.run_execution import PlannedRun, split_finished_and_pending_runs
 from fedsim.study.search.objective import remove_early_stopping_target
 from fedsim.study.workers import run_study_jobs
 from fedsim.system.signals import StopSignals

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 from fedsim.core import TargetSpec
 from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.task.loss import MaskableLoss, OutputKind
-from fedsim.task.masking import select_unmasked_tokens, trim_target_padding
+from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
 if TYPE_CHECKING:
     from torch import Tensor

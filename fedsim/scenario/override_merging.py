@@ -6,8 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.messages import format_value
-from fedsim.scenario.tree import (
+from fedsim.scenario.config_types import get_allowed_values, get_config_keys, get_option_type
+from fedsim.scenario.error_messages import format_value
+from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,
@@ -19,8 +21,6 @@ from fedsim.scenario.tree import (
     normalize_key_spelling,
     yaml_node_to_python_value,
 )
-from fedsim.scenario.types import get_allowed_values, get_config_keys, get_option_type
-from fedsim.scenario.validation import ValidationContext
 
 
 def merge_yaml_trees(

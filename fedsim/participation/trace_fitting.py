@@ -15,13 +15,13 @@ from fedsim.core.contracts import Vector
 from fedsim.participation.config import Participation
 from fedsim.participation.fedscale import is_pickled, read_availability_windows
 from fedsim.participation.modulations.sine import Sine
+from fedsim.participation.numeric_table import read_table
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import ScheduleFileProcess
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.schedules.file import read_schedule
-from fedsim.participation.table import read_table
 
 AvailabilityMatrix = npt.NDArray[np.bool_]
 MAX_ROUNDS, MAX_PERIOD, MAX_SAMPLED_CLIENTS = 100_000, 500, 200

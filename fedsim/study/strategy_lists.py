@@ -25,9 +25,9 @@ from fedsim.scenario import (
     parse_yaml_text,
     to_mapping,
 )
-from fedsim.scenario.messages import did_you_mean
-from fedsim.scenario.tree import yaml_node_to_python_value
-from fedsim.scenario.types import get_config_keys
+from fedsim.scenario.config_types import get_config_keys
+from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.yaml_tree import yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import StockFlowerStrategy

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import Ids
-from fedsim.core.state import save_arrays
+from fedsim.core.state_serialization import save_arrays
 
 Arrays = dict[str, npt.NDArray[Any]]
 HEADER_BYTES = 8

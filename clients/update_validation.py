@@ -17,9 +17,9 @@ import numpy.typing as npt
 from fedsim.clients import gpu
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.custom.model import describe_nonfinite_entries
-from fedsim.clients.deadline import ClientTimeoutError, enforce_deadline
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
+from fedsim.clients.training_timeout import ClientTimeoutError, enforce_deadline
 from fedsim.core import Failure
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector

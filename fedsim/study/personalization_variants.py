@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.scenario import Scenario, parse_yaml_text
-from fedsim.study.strategies import (
+from fedsim.study.strategy_lists import (
     CommandLineScenarioVariant,
     StrategySpecs,
     append_scenario_variants,

@@ -10,11 +10,11 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fedsim.core.config.key_aliases import ALIASES, resolve_field_name
 from fedsim.core.config.serialization import get_config_options
-from fedsim.core.config.spelling import ALIASES, resolve_field_name
 from fedsim.plugins.extension_point import PluginConfig, is_yaml_serializable
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.types import AllowedValues, get_allowed_values, get_config_keys
+from fedsim.scenario.config_types import AllowedValues, get_allowed_values, get_config_keys
 
 SourceKind = Literal["file", "base", "--set", "sweep", "default"]
 

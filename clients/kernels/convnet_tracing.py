@@ -36,11 +36,11 @@ from fedsim.clients.kernels.conv_layers import (
     as_height_width_pair,
     may_module_crash_in_channels_last,
 )
-from fedsim.models.modules import generators, input_output_hooks
+from fedsim.models.modules import input_output_hooks, random_generators
 from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.fx_tracing import trace
 from fedsim.models.modules.pooling import store_channels_last
 from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
-from fedsim.models.modules.tracing import trace
 from fedsim.system.memory_limit import is_allocation_error
 
 _TRIAL_SEED = 1
@@ -145,8 +145,8 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
     if owners - {nn.Linear} != {nn.Conv2d} or _has_pytorch_hooks(module) or may_module_crash_in_channels_last(module):
         return None
-    with torch.no_grad(), generators.restoring_generators(), restoring_module_tensors(module):
-        generators.seed_global_generators(_TRIAL_SEED)
+    with torch.no_grad(), random_generators.restoring_generators(), restoring_module_tensors(module):
+        random_generators.seed_global_generators(_TRIAL_SEED)
         for weight in list_trainable_parameters(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
@@ -159,19 +159,19 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
 
 def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
     """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
-    generators.seed_global_generators(_TRIAL_SEED)
+    random_generators.seed_global_generators(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
-    generators.seed_global_generators(_TRIAL_SEED)
+    random_generators.seed_global_generators(_TRIAL_SEED)
     with _AbortTracingOnTensorUse():
         graph = trace(module)
     reader = _FxGraphTranslator(module, graph)
-    if generators.has_used_randomness_since_seeding(
+    if random_generators.has_used_randomness_since_seeding(
         _TRIAL_SEED
     ):  # The graph holds the outcome of a draw as a constant.
         raise _UnsupportedModuleError
     reader.run(x.clone())
     chain = _reorder_layers_for_speed(reader.layers, reader.images, list_trainable_parameters(module))
-    generators.seed_global_generators(_TRIAL_SEED)
+    random_generators.seed_global_generators(_TRIAL_SEED)
     output, _ = chain.forward(
         x, ForwardBackwardState([weight.detach() for weight in list_trainable_parameters(module)], training=False)
     )

@@ -10,7 +10,7 @@ from itertools import cycle
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Ids
-from fedsim.participation.buffered.jobs import ArrivalSchedule, ScheduleCursor, ServerStep
+from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule, ScheduleCursor, ServerStep
 from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build_experiment

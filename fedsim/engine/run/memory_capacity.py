@@ -15,7 +15,7 @@ from fedsim.clients.storage_formats import count_row_bytes
 from fedsim.core import CapacityError, PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.scenario import AutoEngine, RayEngine
-from fedsim.system.portable import read_free_ram
+from fedsim.system.process_resources import read_free_ram
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.hosts import ClusterMachine

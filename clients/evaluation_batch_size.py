@@ -11,7 +11,7 @@ from contextlib import suppress
 import torch
 from torch import Tensor, nn
 
-from fedsim.models.modules import generators
+from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.tensor_snapshot import restoring_module_tensors
 
@@ -38,7 +38,7 @@ def measure_memory_per_example(module: nn.Module, x: Tensor) -> int:
 
     The module must be in eval mode. It is unchanged afterward.
     """
-    with generators.restoring_generators(x.device), restoring_module_tensors(module):
+    with random_generators.restoring_generators(x.device), restoring_module_tensors(module):
         nbytes = estimate_activation_bytes_per_example(module, x.clone())
         if not x.is_floating_point():
             # Padding may be trimmed from token ids, so also measure rows of full length. A model may reject them.

@@ -16,13 +16,15 @@ from typing import Any, Literal, get_origin
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import get_item_type
-from fedsim.core.config.inputs import get_input_path_marker, resolve_path
+from fedsim.core.config.input_files import get_input_path_marker, resolve_path
 from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.extension_point import REFERENCE_FIELD, ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import ObjectReference, PythonObject
 from fedsim.scenario import yaml_reader as document
-from fedsim.scenario.checks.variants import remove_scenario_sections
-from fedsim.scenario.merge import (
+from fedsim.scenario.checks.compare_entries import remove_scenario_sections
+from fedsim.scenario.config_types import get_allowed_values, get_config_keys, list_config_classes
+from fedsim.scenario.error_messages import escape_control_characters, format_value
+from fedsim.scenario.override_merging import (
     build_tree_from_dotted_keys,
     drop_superseded_overrides,
     find_keys_selecting_config_class,
@@ -30,9 +32,9 @@ from fedsim.scenario.merge import (
     merge_yaml_trees,
     set_null_at_key_path,
 )
-from fedsim.scenario.messages import escape_control_characters, format_value
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario, ScenarioOrigin
-from fedsim.scenario.tree import (
+from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,
@@ -48,8 +50,6 @@ from fedsim.scenario.tree import (
     to_builtin_types,
     yaml_node_to_python_value,
 )
-from fedsim.scenario.types import get_allowed_values, get_config_keys, list_config_classes
-from fedsim.scenario.validation import ValidationContext
 
 DICT_FILE_NAME = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""

@@ -11,18 +11,18 @@ from pathlib import Path
 from statistics import median
 
 from fedsim.core import CapacityError
-from fedsim.core.state import flatten_state
+from fedsim.core.state_serialization import flatten_state
 from fedsim.engine.experiment import Experiment, build_experiment
-from fedsim.engine.run.capacity import MAX_USED_FRACTION, estimate_client_state_size, format_bytes
+from fedsim.engine.run.memory_capacity import MAX_USED_FRACTION, estimate_client_state_size, format_bytes
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
-from fedsim.participation.buffered.forecast import ArrivalSummary, summarize_arrivals
+from fedsim.participation.buffered.schedule_lookahead import ArrivalSummary, summarize_arrivals
 from fedsim.participation.schedules.statistics import summarize_process
 from fedsim.scenario import EvaluationConfig, RayEngine, Scenario, ValueWithSource, get_value_sources
 from fedsim.strategies.gossip import Gossip
-from fedsim.system.portable import read_free_ram, read_free_shared_memory
+from fedsim.system.process_resources import read_free_ram, read_free_shared_memory
 
 SAMPLED_ROUNDS = 1_000
 """The maximum number of rounds of the participation schedule to sample."""

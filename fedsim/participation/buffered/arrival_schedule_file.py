@@ -23,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.formats import KEY, VersionedFormat
-from fedsim.participation.buffered.jobs import (
+from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.participation.buffered.arrival_schedule import (
     DROP_REASONS,
     ArrivalSchedule,
     ServerStep,

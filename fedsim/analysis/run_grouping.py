@@ -10,7 +10,7 @@ from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Protocol
 
-from fedsim.analysis.outcome import SUCCESS_STATUSES
+from fedsim.analysis.run_result import SUCCESS_STATUSES
 
 IGNORED_SECTIONS = frozenset(
     {

@@ -13,8 +13,10 @@ from difflib import get_close_matches
 from typing import Any
 
 from fedsim.plugins.reference import PythonObject
-from fedsim.scenario.messages import did_you_mean, format_value
-from fedsim.scenario.tree import (
+from fedsim.scenario.config_types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
+from fedsim.scenario.error_messages import did_you_mean, format_value
+from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
     MappingNode,
@@ -24,8 +26,6 @@ from fedsim.scenario.tree import (
     find_yaml_node_at_path,
     yaml_node_to_python_value,
 )
-from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, get_config_keys
-from fedsim.scenario.validation import ValidationContext
 
 FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",

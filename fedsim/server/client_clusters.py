@@ -18,12 +18,12 @@ from flwr.serverapp import Grid
 
 from fedsim.backends import arrays as records
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.sketch import RandomProjection
+from fedsim.clients.random_projection import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
 from fedsim.core.clusters import ClusterAssignment, ClusteringDataRequest, ClusterRule
 from fedsim.core.coefficients import Coefficients, replace_array_in_state
 from fedsim.core.contracts import Ids, Parameters, RuleState, RunConstant, Vector
-from fedsim.core.state import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
+from fedsim.core.state_serialization import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
 from fedsim.core.sums import DELTA, group_by_node, sum_statistics_exactly
 from fedsim.server.base import LoraAggregationError, RoundResult, ServerState, ServerStrategy, sum_vectors_in_order
 from fedsim.server.strategy import RuleStrategy

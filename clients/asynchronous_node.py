@@ -23,12 +23,12 @@ from typing import Any
 import numpy as np
 
 from fedsim.clients.client_evaluation import LAST_SEEN, compute_trained_models
-from fedsim.clients.custom.states import ClientStateStore
-from fedsim.clients.delivery import UpdateValidatingTrainer
+from fedsim.clients.custom.client_states import ClientStateStore
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import COMPLETED_ROUNDS, Node, PreparedTrainingTask
 from fedsim.clients.personal.state import PERSONAL_STATE
+from fedsim.clients.update_validation import UpdateValidatingTrainer
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, NO_INSTRUCTIONS, ClientInstructions, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters

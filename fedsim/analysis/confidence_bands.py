@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.analysis.paired import CONFIDENCE_LEVEL, t_quantile
+from fedsim.analysis.paired_statistics import CONFIDENCE_LEVEL, t_quantile
 
 Vector = npt.NDArray[np.float64]
 Rounds = npt.NDArray[np.int64]

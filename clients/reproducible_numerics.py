@@ -15,7 +15,7 @@ from typing import Any
 from threadpoolctl import ThreadpoolController
 
 from fedsim.environment_variables import IMPORT_TIME_VARIABLES, set_import_time_variables
-from fedsim.system.portable import get_processor_name, make_allocator_keep_freed_memory
+from fedsim.system.process_resources import get_processor_name, make_allocator_keep_freed_memory
 
 MKL_BRANCH_NAMES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
 """The MKL_CBWR value for each of MKL's branch codes (mkl_types.h). With `off`, MKL picks a code path for each call."""

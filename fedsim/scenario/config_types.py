@@ -21,7 +21,7 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
 from fedsim.core.config.class_cache import cache_per_class
-from fedsim.core.config.tagged import OneOf, TaggedConfigUnion
+from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
 

@@ -8,10 +8,10 @@ from itertools import islice
 import numpy as np
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
-from fedsim.core.config.inputs import resolve_path
+from fedsim.core.config.input_files import resolve_path
+from fedsim.participation.buffered.arrival_schedule import ArrivalSchedule
+from fedsim.participation.buffered.arrival_schedule_file import read_arrival_schedule
 from fedsim.participation.buffered.config import BufferedServer
-from fedsim.participation.buffered.file import read_arrival_schedule
-from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.buffered.recorded_schedule import build_schedule_from_arrival_list
 from fedsim.participation.buffered.simulated_schedule import SimulatedSchedule
 from fedsim.participation.faults import Faults

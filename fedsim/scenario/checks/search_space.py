@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, yaml_node_to_python_value
-from fedsim.scenario.types import get_config_keys
+from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_config
+from fedsim.scenario.yaml_tree import ListNode, MappingEntry, MappingNode, Node, yaml_node_to_python_value
 
 Count = Annotated[int, Ge(1)]
 

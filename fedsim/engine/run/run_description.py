@@ -9,13 +9,13 @@ from collections.abc import Iterable, Mapping
 from importlib import metadata
 from pathlib import Path
 
-from fedsim.clients import numerics
+from fedsim.clients import reproducible_numerics
 from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, explain_missing_participants
-from fedsim.scenario.messages import escape_control_characters
+from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.system.versions import read_versions
 
 
@@ -63,7 +63,7 @@ def build_run_started_event(
 
 def describe_machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
     """Return the software versions, processor settings and training device, which can all affect a run's results."""
-    settings = {name: str(value) for name, value in numerics.set_reproducible_numerics().items()}
+    settings = {name: str(value) for name, value in reproducible_numerics.set_reproducible_numerics().items()}
     return {**find_software_versions(scenario), **settings, "device": device}
 
 

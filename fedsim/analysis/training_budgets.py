@@ -12,7 +12,7 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.bands import ConfidenceBand, Vector, compute_confidence_band
+from fedsim.analysis.confidence_bands import ConfidenceBand, Vector, compute_confidence_band
 from fedsim.analysis.curves.x_axis import (
     TIME_AXIS,
     UPDATES_AXIS,
@@ -21,7 +21,7 @@ from fedsim.analysis.curves.x_axis import (
     get_metric_for_axis,
 )
 from fedsim.analysis.figures import ForestPlot, MetricSubplot
-from fedsim.analysis.paired import adjust_p_values_by_holm, paired_difference, t_interval
+from fedsim.analysis.paired_statistics import adjust_p_values_by_holm, paired_difference, t_interval
 from fedsim.analysis.tables import TextTable, format_difference_with_interval, format_mean_with_interval, format_number
 from fedsim.metrics.registry import describe_better_direction, get_display_name, get_metric_bounds, higher_is_better
 

@@ -24,7 +24,7 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.config.inputs import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
+from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
 from fedsim.core.config.stored_input import loading_saved_scenario
 from fedsim.engine.checkpoint.storage import hash_file, list_checkpoints
 from fedsim.engine.run.folder import METADATA_ERRORS, METADATA_FILE, ROUNDS_FILE, SCENARIO_FILE, RunMetadata

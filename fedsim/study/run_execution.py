@@ -12,9 +12,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.outcome import SUCCESS_STATUSES, RunResult
+from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.config.inputs import (
+from fedsim.core.config.input_files import (
     HashedInputFile,
     describe_input_changes,
     require_unchanged_input_files,
@@ -22,8 +22,8 @@ from fedsim.core.config.inputs import (
 )
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.config.stored_input import loading_saved_scenario
-from fedsim.core.formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.engine.round.suspension import Suspendable, drive_run_to_completion
+from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
+from fedsim.engine.round.suspendable_run import Suspendable, drive_run_to_completion
 from fedsim.engine.run.folder import (
     LOCK_FILE,
     METADATA_ERRORS,

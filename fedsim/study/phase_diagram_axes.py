@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.analysis.phase.cells import PhaseDiagramAxis
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, convert_to_yaml_value, override, parse_yaml_text
-from fedsim.scenario.messages import did_you_mean, format_value
+from fedsim.scenario.error_messages import did_you_mean, format_value
 
 AXIS_SECTIONS = (
     "data", "model", "task", "client", "participation", "devices", "faults", "uplink", "memory", "on_client_error",
