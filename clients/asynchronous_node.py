@@ -322,7 +322,7 @@ def _group_jobs_for_batched_training(
 
     Each client's first job comes in the first groups, its second job in later ones, and so on.
 
-    >>> jobs = [ClientTrainingJob(0, 7, 0), ClientTrainingJob(1, 7, 1), ClientTrainingJob(2, 8, 1), ClientTrainingJob(3, 9, 0)]
+    >>> jobs = [ClientTrainingJob(*values) for values in [(0, 7, 0), (1, 7, 1), (2, 8, 1), (3, 9, 0)]]
     >>> _group_jobs_for_batched_training(jobs, lambda job: job.version)
     [[0, 3], [2], [1]]
     """

@@ -337,8 +337,8 @@ class Evaluator:
 def convert_to_reported_metric_names(results: Mapping[str, float]) -> dict[str, float]:
     """Rename the results of an evaluation to the metric names that a run reports.
 
-    >>> convert_to_reported_metric_names({"loss": 0.5, "r2": 0.9}), convert_to_reported_metric_names({"loss": 0.5, "distance": 2.0})
-    ({'test_loss': 0.5, 'test_r2': 0.9}, {'test_loss': 0.5, 'distance': 2.0})
+    >>> convert_to_reported_metric_names({"loss": 0.5, "r2": 0.9, "distance": 2.0})
+    {'test_loss': 0.5, 'test_r2': 0.9, 'distance': 2.0}
     """
     return {name if name == "distance" else f"test_{name}": float(value) for name, value in results.items()}
 

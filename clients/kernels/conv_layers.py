@@ -306,8 +306,9 @@ class WindowConvolution:
     patches (patch, windows * batch). Compared with the usual unfolding (im2col), there are a quarter as many patches to
     copy, and the matrix is less narrow.
 
-    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory. `PoolingOfGroupedWindows` reduces its
-    first axis. `image` is the input's shape (channels, height, width), and `filters` is the weight's shape.
+    The output is (4, batch, filters, height / 2, width / 2), with the examples last in memory.
+    `PoolingOfGroupedWindows` reduces its first axis. `image` is the input's shape (channels, height, width), and
+    `filters` is the weight's shape.
     """
 
     def __init__(self, convolution: Convolution, image: Sequence[int], filters: Sequence[int]) -> None:

@@ -60,8 +60,9 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a docstring says otherwise. Each
-    node has its own instance (see `with_personal_state_store`), which reads its clients' personal states from `memory`. Training
-    returns the new states in `LaneResult.personal_state`, and the node stores them for the clients that did not fail.
+    node has its own instance (see `with_personal_state_store`), which reads its clients' personal states from `memory`.
+    Training returns the new states in `LaneResult.personal_state`, and the node stores them for the clients that did
+    not fail.
 
     Parameters
     ----------

@@ -131,8 +131,8 @@ class RoundsToTarget:
     """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
     `evaluation_interval` is the number of rounds since the previous evaluation, so the target was first reached between
-    `earliest_round_reaching_target` and `round`. If the run never reached the target, `censored` is True and `round` is its
-    last evaluated round.
+    `earliest_round_reaching_target` and `round`. If the run never reached the target, `censored` is True and `round` is
+    its last evaluated round.
     """
 
     round: int
@@ -296,7 +296,8 @@ def compute_median_rounds_to_target(runs: Sequence[RoundsToTarget]) -> RoundsToT
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
-    >>> str(compute_median_rounds_to_target([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
+    >>> runs = [RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]
+    >>> str(compute_median_rounds_to_target(runs))
     '20'
     >>> missed = RoundsToTarget(30, censored=True)
     >>> str(compute_median_rounds_to_target([RoundsToTarget(10), missed, missed]))

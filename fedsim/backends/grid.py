@@ -133,7 +133,7 @@ class NodeGrid(FixedNodeSetGrid):
         return PendingTasks(list(self.push_messages(work)))
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Wait for the replies to the tasks from `send_training_tasks`, and return them with each worker's training time."""
+        """Wait for the replies to `send_training_tasks`, and return them with each worker's training time."""
         replies = self._collect_replies(sent.ids)
         return CollectedReplies(replies, dict(self.host_seconds) if replies else {})
 

@@ -262,7 +262,7 @@ def encode_remote_call_values(action: str, values: Sequence[Any]) -> RecordDict:
 
 
 def decode_remote_call_values(content: RecordDict) -> list[Any]:
-    """Return the arguments or results of a remote call from a Flower record that `encode_remote_call_values` produced."""
+    """Read the arguments or results of a remote call from a Flower record; inverts `encode_remote_call_values`."""
     _, fields, arrays = decode_node_command(content)
     values = enumerate(fields["values"])
     return [arrays[str(index)].reshape(value) if str(index) in arrays else value for index, value in values]

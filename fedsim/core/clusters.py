@@ -136,7 +136,8 @@ class ClusterRule(Strategy, ABC):
     ) -> tuple[Any, ClusterAssignment | None]:
         """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
 
-        This is called only after `request_clustering_data` returned a query. `answers` has one row for each queried client.
+        This is called only after `request_clustering_data` returned a query. `answers` has one row for each queried
+        client.
         """
 
     def get_cluster_plot_data(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:

@@ -4,10 +4,11 @@ There are three vectorized tools, none of which has global state:
 
 - `create_generator` returns one Philox generator per (seed, purpose, round). Entry i of a drawn vector belongs to
   client i, so adding a client does not change the other clients' draws.
-- `draw_random_bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j)
-  depends only on the key, i and j, so any subset of clients can be drawn on its own.
-- `draw_uniform_per_client` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first
-  32 bits decide all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes
+- `draw_random_bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate).
+  Entry (i, j) depends only on the key, i and j, so any subset of clients can be drawn on its own.
+- `draw_uniform_per_client` makes one Bernoulli draw per client and round, by comparing a uniform number with p.
+  The first 32 bits decide all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact,
+  and takes
   half the time of drawing doubles.
 
 Philox: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. SplitMix64: Steele, Lea and Flood,
@@ -104,8 +105,8 @@ def _mix_bits(z: U64) -> U64:
 def draw_random_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     """Return 64 reproducible random bits for each index, such as (client, example), by hashing it with `key`.
 
-    `key` comes from `derive_rng_key`. `coordinates` are arrays of non-negative integers that broadcast together. The result
-    at (i, j, ...) depends only on the key and on i, j, ...
+    `key` comes from `derive_rng_key`. `coordinates` are arrays of non-negative integers that broadcast together. The
+    result at (i, j, ...) depends only on the key and on i, j, ...
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
     state: Any

@@ -582,7 +582,8 @@ def deserialize_sum_request(options: Sequence[Any], coefficients: Iterator[Vecto
     `options` holds the request's `serialized_fields`, and `coefficients` yields its arrays of per-client weights.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
-    >>> deserialize_sum_request(request.serialized_fields, iter(request.coefficients)).requests_same_result_as(request, coarse=True)
+    >>> received = deserialize_sum_request(request.serialized_fields, iter(request.coefficients))
+    >>> received.requests_same_result_as(request, coarse=True)
     True
     """
     if options[0] == "stored":

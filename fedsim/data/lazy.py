@@ -119,7 +119,8 @@ class LazyArray:
                 x[index] = np.moveaxis(example, -1, 0) if self.channels_last else example
                 if example.dtype.kind == "f" and not np.isfinite(x[index]).all():
                     raise ExampleError(
-                        f"{self.reader.describe_example_location(row)} contains NaN or infinite numbers; fix or remove it"
+                        f"{self.reader.describe_example_location(row)} contains NaN or infinite numbers; "
+                        "fix or remove it"
                     )
         # These float32 operations are those of `Partitioned`, so lazy and in-memory data are bitwise identical.
         if self.divisor != 1.0:

@@ -342,7 +342,7 @@ class _ReceivedUpdates:
     It lets fedsim aggregate these updates with the same code as the updates of its own simulated clients.
     """
 
-    carries_batches = False
+    resumes_data_order_across_rounds = False
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout

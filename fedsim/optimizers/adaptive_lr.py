@@ -34,8 +34,8 @@ class AdaptiveLrScheduler:
 
     One instance serves a group of clients that train together in one round, with one tensor row per client.
 
-    For every step, call `compute_lr_multipliers`, take the step, scale it with `scale_optimizer_step_per_client`, and call `update_lr_multipliers`.
-    Clients that have finished their steps must be the last rows.
+    For every step, call `compute_lr_multipliers`, take the step, scale it with `scale_optimizer_step_per_client`, and
+    call `update_lr_multipliers`. Clients that have finished their steps must be the last rows.
     """
 
     def __init__(self, pace: AdaptiveLrSettings, first: float) -> None:

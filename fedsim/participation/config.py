@@ -26,8 +26,8 @@ from fedsim.participation.modulations.config import Modulation
 class Participation(ABC):
     """Base class for the options of a participation process, which decides which clients take part in each round.
 
-    A subclass sets `kind` to its name in a scenario and implements `build_unmodified_process`. The method `process` builds
-    that process and applies `modulate` and `select` to it.
+    A subclass sets `kind` to its name in a scenario and implements `build_unmodified_process`. The method `process`
+    builds that process and applies `modulate` and `select` to it.
 
     For example: `participation: {kind: bernoulli, probabilities: 0.1}`.
     """
@@ -76,7 +76,7 @@ class Participation(ABC):
 
         Raise ScenarioError if an option is invalid.
         """
-        raise NotImplementedError(f"{type(self).__name__} must implement the method build_base_process(world)")
+        raise NotImplementedError(f"{type(self).__name__} must implement the method build_unmodified_process(world)")
 
     @property
     def has_one_client_per_round(self) -> bool:

@@ -56,8 +56,8 @@ class NumericTable:
 def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> NumericTable:
     """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
 
-    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that `raise_if_file_has_problems` can
-    report them together with the caller's own checks.
+    Rows with a cell that is not a finite number are left out and kept in `parse_problems`, so that
+    `raise_if_file_has_problems` can report them together with the caller's own checks.
 
     Raises
     ------

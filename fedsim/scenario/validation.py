@@ -129,7 +129,8 @@ def validate_yaml_node(
     report.add_problem(
         node.location,
         path,
-        f"must be {_describe_mapping_form(allowed, yaml_node_to_python_value(node))}, got {format_value(yaml_node_to_python_value(node))}",
+        f"must be {_describe_mapping_form(allowed, yaml_node_to_python_value(node))}, "
+        f"got {format_value(yaml_node_to_python_value(node))}",
     )
     return INVALID
 

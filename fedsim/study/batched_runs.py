@@ -84,7 +84,7 @@ class BatchedRuns:
             try:
                 replies = list(finish_training_tasks(tasks[number], results, offset))
                 if replies:
-                    # Training happens lazily in `finish_training_tasks`. That time is shared, so it is split among the runs.
+                    # Training happens lazily in `finish_training_tasks`, so the runs split that time.
                     own_seconds = perf_counter() - began - (results.seconds - waited)
                     seconds = own_seconds + results.get_training_seconds(
                         range(offset, offset + len(collect_lanes_of_tasks(tasks[number])))

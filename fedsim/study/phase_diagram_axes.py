@@ -46,9 +46,11 @@ def parse_phase_diagram_axis(option: str, text: str, count: int) -> PhaseDiagram
     """Parse `--x` or `--y`: a list KEY=a,b,c, or a range KEY=a..b with an optional `:log` or `:linear`.
 
     >>> parse_phase_diagram_axis("--x", "data.partition.alpha=0.1..10", 3)
-    PhaseAxis(key='data.partition.alpha', values=(0.1, 1.0, 10.0), is_logarithmic=True)
-    >>> parse_phase_diagram_axis("--x", "client.local_steps=1..9", 3).values, parse_phase_diagram_axis("--y", "client.lr=0.1,0.05", 8).values
-    ((1, 5, 9), (0.1, 0.05))
+    PhaseDiagramAxis(key='data.partition.alpha', values=(0.1, 1.0, 10.0), is_logarithmic=True)
+    >>> parse_phase_diagram_axis("--x", "client.local_steps=1..9", 3).values
+    (1, 5, 9)
+    >>> parse_phase_diagram_axis("--y", "client.lr=0.1,0.05", 8).values
+    (0.1, 0.05)
     """
     key, equals, values_text = (part.strip() for part in text.partition("="))
     if not equals or not key or not values_text:

@@ -130,7 +130,8 @@ class RunEstimate:
 def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
 
-    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_memory_and_disk_suffice` reports what does not fit.
+    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_memory_and_disk_suffice` reports what
+    does not fit.
 
     Raises
     ------
@@ -182,7 +183,7 @@ def _summarize_async_update_arrivals(experiment: Experiment) -> ArrivalSummary:
     server = experiment.scenario.buffered_server
     assert server is not None
     return summarize_arrivals(
-        experiment.update_arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
+        experiment.arrival_schedule, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
     )
 
 

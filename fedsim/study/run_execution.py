@@ -332,7 +332,8 @@ def _explain_why_run_is_repeated(note: RunMetadata | None, planned: PlannedRun) 
     if note is None:
         return ""
     if not run_used_same_plugin_objects(note.run, planned.scenario):
-        return f"{', '.join(list_plugins_without_source_file(planned.scenario))}: has no source file, so it may have changed"
+        plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
+        return f"{plugins}: has no source file, so it may have changed"
     if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
     return "; ".join(

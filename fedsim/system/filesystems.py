@@ -36,8 +36,8 @@ class Mount(NamedTuple):
 
         FUSE file systems count unless they are known to be local, because sshfs and many others are built on FUSE.
 
-        >>> Mount("/home", "nfs4").is_network_filesystem, Mount("/a", "fuse.sshfs").is_network_filesystem, Mount("/", "ext4").is_network_filesystem
-        (True, True, False)
+        >>> [Mount("/data", kind).is_network_filesystem for kind in ("nfs4", "fuse.sshfs", "ext4")]
+        [True, True, False]
         """
         return self.type in NETWORK_TYPES or (self.type.startswith("fuse") and self.type not in LOCAL_FUSE_TYPES)
 

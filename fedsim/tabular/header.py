@@ -76,8 +76,10 @@ def drop_trailing_empty_cells(cells: list[str]) -> list[str]:
 def is_comment_row(cells: list[str], width: int) -> bool:
     """Return whether a table row is a `#` comment. A row such as `#ff0000,3` that fills all columns is data.
 
-    >>> is_comment_row(["# from 2024", ""], 2), is_comment_row(["#ff0000", "3"], 2), is_comment_row(["# one", " two"], 2)
-    (True, False, True)
+    >>> is_comment_row(["# from 2024", ""], 2), is_comment_row(["#ff0000", "3"], 2)
+    (True, False)
+    >>> is_comment_row(["# one", " two"], 2)
+    True
     """
     first = cells[0].lstrip()
     if not first.startswith(("#", "```")):

@@ -34,7 +34,7 @@ def scenario(clients=3, *, server=None, **more):
 
 
 def steps(settings, count):
-    return list(islice(build_experiment(read(settings, {})).update_arrival_schedule.steps(), count))
+    return list(islice(build_experiment(read(settings, {})).arrival_schedule.steps(), count))
 
 
 def pairs(settings, count):
@@ -127,7 +127,7 @@ def test_saved_and_listed_schedules_reproduce_run(tmp_path, capsys):
     listed = build_experiment(
         read(settings | {"server": {"kind": "buffered", "arrivals": pairs(tmp_path / "timed.yaml", 15)}}, {})
     )
-    assert hash_arrival_schedule(listed.update_arrival_schedule, 15).hexdigest() == timed.summary["schedule_hash"]
+    assert hash_arrival_schedule(listed.arrival_schedule, 15).hexdigest() == timed.summary["schedule_hash"]
     with pytest.raises(ScenarioError, match="rounds"):
         build_experiment(read(settings | {"server": server, "rounds": 16}, {}))
 

@@ -106,7 +106,7 @@ def test_run_object_is_readable_after_changing_directory(tmp_path: Path, monkeyp
 def test_every_command_accepts_the_same_store_addresses(
     project: Path, form: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    from fedsim.cli.results.serve import _open
+    from fedsim.cli.results.serve import _open_database
 
     monkeypatch.chdir(project)
     monkeypatch.setenv("HOME", str(project))
@@ -114,6 +114,6 @@ def test_every_command_accepts_the_same_store_addresses(
         (project / "runs" / "all.db").rename(project / "runs" / "fedsim.db")
     for words in (["runs"], ["tag", "toy", "best"], ["export", "toy", "--out", "x.csv"]):
         assert main([*words, "--store", form]) == 0, capsys.readouterr().err
-    with _open(form)[0] as store:
+    with _open_database(form)[0] as store:
         assert len(store.runs()) == 1
     assert main(["delete", "toy", "--yes", "--store", form]) == 0

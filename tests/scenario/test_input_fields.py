@@ -199,7 +199,7 @@ def schedule(folder: Path, version: int) -> None:
 
 def arrivals(folder: Path, version: int) -> None:
     listed = from_dict(BASE | {"server": {"kind": "buffered", "arrivals": [[[0, 0]], [[1 + version, 0]]]}})
-    write_arrival_schedule(folder / "in.npz", build_experiment(listed).update_arrival_schedule, 2)
+    write_arrival_schedule(folder / "in.npz", build_experiment(listed).arrival_schedule, 2)
 
 
 def edges(folder: Path, version: int) -> None:

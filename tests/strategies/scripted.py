@@ -26,7 +26,7 @@ class ScriptedTrainer:
     It imitates two local steps at a learning rate of 0.1, each of which also applies a correction's gradient shift.
     """
 
-    carries_batches = False
+    resumes_data_order_across_rounds = False
 
     def __init__(self, deltas: Deltas, size: int) -> None:
         self.deltas = deltas

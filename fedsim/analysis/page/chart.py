@@ -45,10 +45,8 @@ def render_line_chart_html(panel: MetricSubplot, labels: Sequence[str]) -> str:
             # The band's outline runs forward along the top and back along the bottom.
             outline_x = np.concatenate([curve.rounds[finite], curve.rounds[finite][::-1]])
             outline_y = np.concatenate([np.minimum(curve.high, y.high)[finite], low[finite][::-1]])
-            shapes.append(
-                f'<polygon class="s{k} c{k % NUM_CURVE_STYLES}" '
-                f'points="{_format_svg_points(x.map_values_to_positions(outline_x), y.map_values_to_positions(outline_y))}"/>'
-            )
+            outline = _format_svg_points(x.map_values_to_positions(outline_x), y.map_values_to_positions(outline_y))
+            shapes.append(f'<polygon class="s{k} c{k % NUM_CURVE_STYLES}" points="{outline}"/>')
         points = _format_svg_points(x.map_values_to_positions(curve.rounds), y.map_values_to_positions(curve.mean))
         shapes.append(
             f'<polyline class="s{k} c{k % NUM_CURVE_STYLES}" data-label="{escape(label)}" points="{points}"/>'

@@ -176,5 +176,6 @@ def _format_legend(phase_map: PhaseMap) -> str:
     strength += "; hatched: no significant winner (95 %)"
     if not phase_map.trials:
         return strength
-    agree = f"{phase_map.predictions_confirmed_by_distance.confirmed} of {phase_map.predictions_confirmed_by_distance.trials} pairs at borders"
+    confirmations = phase_map.predictions_confirmed_by_distance
+    agree = f"{confirmations.confirmed} of {confirmations.trials} pairs at borders"
     return f"{strength}\n● confirmed by training, × not confirmed: {agree}"

@@ -58,7 +58,7 @@ class ProcessGrid(WorkerPoolGrid):
         return PendingTasks([*sent], work)
 
     def collect(self, sent: PendingTasks) -> CollectedReplies:
-        """Wait for the replies to the tasks from `send_training_tasks`, and return them with each worker's training time."""
+        """Wait for the replies to `send_training_tasks`, and return them with each worker's training time."""
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather_replies(sent.ids).values()  # Tasks are answered with `Reply` objects.

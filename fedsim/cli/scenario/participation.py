@@ -100,7 +100,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
 
     def iterate_steps() -> Iterator[ServerStep]:
-        for step in islice(experiment.update_arrival_schedule.steps(), steps):
+        for step in islice(experiment.arrival_schedule.steps(), steps):
             yield step
             if limit_s is not None and step.time_s >= limit_s:
                 return

@@ -37,7 +37,7 @@ def schedule(
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
         from fedsim.participation.buffered.arrival_schedule_file import write_arrival_schedule
 
-        arrivals = build_experiment(replace(loaded, rounds=count)).update_arrival_schedule
+        arrivals = build_experiment(replace(loaded, rounds=count)).arrival_schedule
         digest = write_arrival_schedule(out, arrivals, count)
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return

@@ -57,7 +57,8 @@ def _print_profile(timings: Profile) -> None:
     from fedsim.system.terminal import escape_control_characters
 
     console = create_console()
-    title = f"{timings.name}: {1e3 * timings.median_round_seconds:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
+    round_ms = 1e3 * timings.median_round_seconds
+    title = f"{timings.name}: {round_ms:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"
     table = Table(
         title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
     )

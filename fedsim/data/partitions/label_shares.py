@@ -27,7 +27,8 @@ class LabelShares(PoolPartition):
     about 150 to 280, whereas `dirichlet` gives 1 to about 1,500.
 
     >>> shares = np.array([[1.0, 0.0], [0.5, 0.5], [0.5, 0.5]])
-    >>> assign_examples_by_label_shares(np.array([0, 1, 0, 1, 0, 0]), shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
+    >>> labels = np.array([0, 1, 0, 1, 0, 0])
+    >>> assign_examples_by_label_shares(labels, shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
     [0, 1, 0, 2, 1, 2]
     """
 

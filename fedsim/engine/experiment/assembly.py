@@ -255,7 +255,7 @@ def _build_experiment_components(
     if experiment.lora_adapters is not None:
         _check_lora_adapters(experiment.lora_adapters, scenario)
     if server is not None:
-        check_arrival_schedule(experiment.update_arrival_schedule, scenario.rounds)
+        check_arrival_schedule(experiment.arrival_schedule, scenario.rounds)
     _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         _check_probe_supports_rule(strategy, population, size, strategy.name)

@@ -254,7 +254,7 @@ class Experiment:
         """Create the probe that measures the bias and variance of the server's update. Return None without `probe:`."""
         if self.scenario.probe is None:
             return None
-        arrivals = None if self.scenario.buffered_server is None else self.update_arrival_schedule
+        arrivals = None if self.scenario.buffered_server is None else self.arrival_schedule
         return BiasVarianceProbe(
             self.scenario,
             self.environment_info,
@@ -330,11 +330,11 @@ class Experiment:
             return environment
         shared = environment.process, environment.clock, environment.local_steps, environment.model_bytes
         return BufferedParticipationSimulator(
-            *shared, schedule=self.update_arrival_schedule, max_staleness=server.max_staleness
+            *shared, schedule=self.arrival_schedule, max_staleness=server.max_staleness
         )
 
     @cached_property
-    def update_arrival_schedule(self) -> ArrivalSchedule:
+    def arrival_schedule(self) -> ArrivalSchedule:
         """The schedule on which client updates arrive at the asynchronous (buffered) server."""
         assert self.scenario.buffered_server is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_participation_simulator()

@@ -1,7 +1,7 @@
 """Run a simulation as a generator that pauses while its clients train, so that several runs can train together.
 
-A run yields a `PendingRound` and continues when it is sent the replies. `drive_run_to_completion` drives a single run. A study can
-drive many runs at once, and train all their clients in one batch.
+A run yields a `PendingRound` and continues when it is sent the replies. `drive_run_to_completion` drives a single run.
+A study can drive many runs at once, and train all their clients in one batch.
 """
 
 from __future__ import annotations

@@ -28,7 +28,8 @@ def matmul_reproducibly(left: Vector, right: Vector) -> Vector:
 def sum_matrix_products(left: Vector, right: Vector) -> Vector:
     """Return the sum of the matrix products `left[i] @ right[i]` over all i.
 
-    >>> sum_matrix_products(np.array([[[2.0], [0.0]], [[0.0], [2.0]]]), np.array([[[1.0, 1.0]], [[3.0, -3.0]]])).tolist()
+    >>> left, right = np.array([[[2.0], [0.0]], [[0.0], [2.0]]]), np.array([[[1.0, 1.0]], [[3.0, -3.0]]])
+    >>> sum_matrix_products(left, right).tolist()
     [[2.0, 2.0], [6.0, -6.0]]
     """
     return matmul_reproducibly(*_concatenate_low_rank_factors(left, right))

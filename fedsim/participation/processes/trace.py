@@ -169,7 +169,8 @@ _MAX_CHECKED_ROUNDS = 1_000_000
 def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
     """Sort availability windows by client and time, and merge a client's windows that touch or overlap.
 
-    >>> [a.tolist() for a in merge_availability_windows(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
+    >>> clients, starts, ends = np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0])
+    >>> [column.tolist() for column in merge_availability_windows(clients, starts, ends)]
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
     """
     order = np.lexsort((start, clients))
