@@ -32,9 +32,9 @@ class Log(Codec):
     """Bits per entry. Each additional bit halves the error."""
 
     def compute_log_levels(self, vector: Row) -> Row:
-        """Return the quantization level of each entry: the rounded, scaled logarithm of its magnitude.
+        """Return the integer level to which logarithmic quantization maps each entry of a vector.
 
-        No entry may be 0.
+        The level is the scaled and rounded logarithm of the entry's magnitude, so no entry may be 0.
         """
         max_level = 2 ** (self.bits - 2) - 1
         levels: Row = np.clip(

@@ -17,9 +17,9 @@ class Qsgd(Codec):
     """QSGD: unbiased stochastic quantization of each entry to a multiple of the vector's norm divided by `levels`.
 
     Alistarh et al., "QSGD", NeurIPS 2017, section 3.1. With s = `levels` and u uniform in [0, 1), the entry x_j is
-    decoded as |x| sign(x_j) l/s, where l = floor(s |x_j| / |x| + u). The variance bound is omega = min(d/s^2,
-    sqrt(d)/s) (lemma 3.1). The norm takes 4 bytes, and each entry takes ceil(log2(2 s + 1)) bits. The byte count does
-    not use the paper's variable-length code.
+    decoded as |x| sign(x_j) l/s, where l = floor(s |x_j| / |x| + u). For a vector x of length d, the variance of the
+    error is at most min(d/s^2, sqrt(d)/s) times |x|^2 (lemma 3.1). The norm takes 4 bytes, and each entry takes
+    ceil(log2(2 s + 1)) bits. The byte count does not use the paper's variable-length code.
     """
 
     codec: Literal["qsgd"] = "qsgd"

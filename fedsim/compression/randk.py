@@ -23,8 +23,8 @@ class RandK(Codec):
     """Random-k sparsification: keep k of the d entries at random, scale them by d/k, and set the others to zero.
 
     The entries are sampled without replacement. The codec is unbiased, with the relative variance d/k - 1 (Stich,
-    Cordonnier and Jaggi, NeurIPS 2018). With error feedback the entries are not scaled, which gives the contraction
-    factor k/d. Each kept entry takes 8 bytes for its value and index.
+    Cordonnier and Jaggi, NeurIPS 2018). With error feedback the entries are not scaled, so on average the fraction k/d
+    of the squared norm is preserved. Each kept entry takes 8 bytes for its value and index.
     """
 
     codec: Literal["randk"] = "randk"

@@ -17,8 +17,8 @@ class Sign(Codec):
 
     For a vector x of length d, the result is |x|_1/d sign(x), with sign(0) = 1.
 
-    Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019. The contraction factor is at least 1/d. A vector
-    takes one bit per entry plus 4 bytes for the scale.
+    Karimireddy et al., "Error feedback fixes SignSGD", ICML 2019. The contraction factor, the fraction of the squared
+    norm that is preserved, is at least 1/d. A vector takes one bit per entry plus 4 bytes for the scale.
 
     >>> Sign().compress(np.array([1.0, -3.0, 0.5, -1.5]), np.random.default_rng(0)).tolist()
     [1.5, -1.5, 1.5, -1.5]

@@ -22,8 +22,9 @@ from fedsim.core.codec import (
 class TopK(Codec):
     """Top-k sparsification: keep the k entries with the largest magnitude. The rest become 0.
 
-    Ties go to the lower index. The contraction is k/d (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory",
-    NeurIPS 2018, lemma A.1). Each kept entry takes 8 bytes for its value and index.
+    Ties go to the lower index. For a vector of length d, at least the fraction k/d of the squared norm is preserved
+    (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", NeurIPS 2018, lemma A.1). Each kept entry takes 8 bytes
+    for its value and index.
 
     >>> TopK(k=2).compress(np.array([1.0, -3.0, 3.0, 3.0]), np.random.default_rng(0)).tolist()
     [0.0, -3.0, 3.0, 0.0]

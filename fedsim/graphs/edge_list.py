@@ -24,14 +24,15 @@ _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
     """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
-    In a text file, spaces may separate the ids too, `#` starts a comment, and the `{}` that networkx writes is allowed.
-    A header is optional. Weights are rejected, because `mixing` determines them.
+    In a text file, the ids may also be separated by spaces, and `#` starts a comment. A line may end with the empty
+    attribute dict `{}` that networkx writes. A header is optional. Edge weights are rejected, because the scenario's
+    option `mixing` determines the gossip weights.
 
-    With `strict=False`, further fields and lines with only one field are ignored, as in release 0.1.
+    With `strict=False`, columns after the second and lines with only one column are ignored, as in release 0.1.
 
     Raises
     ------
-    ScenarioError : with FILE:LINE for the first twenty rows that are not an edge between two clients.
+    ScenarioError : a row is not an edge between two clients. The message locates the first twenty such rows.
     """
     edges: list[list[int]] = []
     problems: list[Problem] = []

@@ -100,8 +100,9 @@ class Topology(ABC):
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the communication graph over all clients, for gossip training.
 
-        `key` is the random seed of the graph. For a topology that is connected only over several rounds, such as random
-        pairs of clients, `key` is the round number instead.
+        `key` is the random seed of the graph. Some topologies, such as random pairs of clients, use a different graph
+        in each round and are connected only when several rounds are combined. For them, `key` is the round number
+        instead.
         """
 
     def find_problems(self) -> Problems:
@@ -127,11 +128,13 @@ class Topology(ABC):
         input_hash = world.input_hash or "".join(
             hash_input_file(file).sha256 for file in iterate_input_files(self, world.folder)
         )
-        return _draw_graph(self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected)
+        return _generate_topology_graph(
+            self, world.seed, world.num_clients, world.folder, input_hash, number, allow_disconnected
+        )
 
 
 @lru_cache(maxsize=8)
-def _draw_graph(
+def _generate_topology_graph(
     topology: Topology, seed: int, num_clients: int, folder: str, input_hash: str, number: int, allow_disconnected: bool
 ) -> Graph:
     """Build a topology's graph, and redraw a random graph until it is connected. The result is cached.

@@ -84,7 +84,10 @@ class Torus(Topology):
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Yield a validation error if the number of rows of the torus grid does not divide the number of clients."""
         if self.rows is not None and world.num_clients % self.rows:
-            yield "rows", f"must divide the number of clients ({world.num_clients}), got {self.rows}"
+            yield (
+                "rows",
+                f"the rows of the torus must divide the number of clients ({world.num_clients}), got {self.rows}",
+            )
 
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
         """Build the wrap-around grid graph, with the clients numbered row by row."""
@@ -245,7 +248,7 @@ class EdgeList(Topology):
     def find_problems(self) -> Problems:
         """Yield a validation error unless the graph's edges are given either inline (`pairs`) or in a file (`path`)."""
         if (self.pairs is None) == (self.path is None):
-            yield "", "give the edges as `pairs`, or as the `path` of a file"
+            yield "", "give the edges as `pairs`, or as the `path` of a file; the graph needs exactly one of the two"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Problems:
         """Check that every edge joins two different, existing clients."""
@@ -285,7 +288,10 @@ class OnePeerExponential(Topology):
     kind: Literal["one_peer_exponential"] = "one_peer_exponential"
 
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
-        """Build the directed graph of round `key`, in which each client receives from exactly one peer."""
+        """Build a round's directed gossip graph, in which each client receives from one peer.
+
+        `key` is the round number.
+        """
         count = world.num_clients
         hops = max(1, (count - 1).bit_length())
         everyone = np.arange(count, dtype=np.int64)
@@ -302,7 +308,7 @@ class RandomMatching(Topology):
     kind: Literal["random_matching"] = "random_matching"
 
     def draw(self, world: EnvironmentInfo, key: int) -> Graph:
-        """Draw the random pairs of clients that exchange models in round `key`."""
+        """Draw the random pairs of clients that exchange models in one gossip round. `key` is the round number."""
         order = rng.create_generator(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
         return build_undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Cnn(NeuralNetwork):
-    """Convolutions with ReLU and 2x2 pooling, then dense layers; the default is FedAU's CIFAR model.
+    """A CNN: convolutions with ReLU and 2x2 pooling, then dense layers. The default is the FedAU paper's CIFAR model.
 
     Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR
     2024. `channels: [32, 64], kernel: 5, dense: [512]` is the model of McMahan et al. 2017.

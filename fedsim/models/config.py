@@ -65,9 +65,10 @@ class Model(ABC):
 
     @property
     def uses_module_initialization(self) -> bool:
-        """Whether training starts from the module's own initial weights, instead of weights that fedsim draws.
+        """Whether training starts from the weights that the PyTorch module's constructor sets.
 
-        If so, the module is built with a fixed seed.
+        If true, fedsim seeds the random generators before it builds the module. If false, fedsim draws the weights
+        itself.
         """
         return self.is_custom_module
 
@@ -131,7 +132,8 @@ class Model(ABC):
         ----------
         layout : the names and shapes of the parameters.
         seed : the run's seed.
-        numbers : further keys of the random draw. In gossip with independent initialization, this is the client.
+        numbers : extra integers that are mixed into the seed. In gossip training, passing a client's index gives that
+            client its own initial parameters.
         module_values : the module's own initial parameters as a flat vector, if `uses_module_initialization` is true.
         """
 
@@ -156,7 +158,10 @@ class NeuralNetwork(Model):
 
     @property
     def uses_module_initialization(self) -> bool:
-        """Whether training starts from the module's own initial weights, instead of weights that fedsim draws."""
+        """Whether training starts from the weights that the PyTorch module's constructor sets.
+
+        If false, fedsim draws the initial weights itself.
+        """
         return self.is_custom_module or self.init == "module" or self.initial_weights_source is not None
 
     @property

@@ -53,7 +53,7 @@ class HuggingFace(CustomModel):
     training_kernel_name: ClassVar[Literal["sequential"]] = "sequential"
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (scenario key, error message) pairs if transformers is missing, or options conflict."""
+        """Yield (scenario key, error message) pairs if transformers is not installed or model options conflict."""
         if find_spec("transformers") is None:
             yield "name", "huggingface needs the package transformers; run pip install 'fedsim-lab[huggingface]'"
         if self.lora is not None and self.train is not None:

@@ -37,8 +37,8 @@ class _CustomModelAcceptingKwargs(CustomModel):
     """The config of a custom model whose constructor takes `**kwargs`.
 
     The scenario keys `model.lora` and `model.save` are passed to that constructor, and fedsim does not interpret them.
-    fedsim's defaults for these keys are left out of the saved scenario, because the constructor would otherwise receive
-    them when the run resumes.
+    If the user does not set these keys, the saved scenario omits them. Otherwise a resumed run would pass fedsim's
+    default values to the constructor.
     """
 
     lora: Lora | None = field(default=None, metadata={"internal": True})

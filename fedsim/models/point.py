@@ -77,7 +77,8 @@ class Point(Model):
     ) -> Parameters:
         """Return the initial parameter vector, as given in `model.init`.
 
-        In gossip training, each client may have its own vector. `numbers[0]` is then the client's index.
+        In gossip training, each client may have its own vector. The caller then passes the client's index as the first
+        of the extra arguments `numbers`.
 
         Raises
         ------

@@ -31,7 +31,7 @@ class ResNet18(NeuralNetwork):
     is_convolutional: ClassVar[bool] = True
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each invalid option."""
+        """Yield a (scenario key, error message) pair if ResNet-18's number of GroupNorm groups does not divide 64."""
         if 64 % self.groups:
             yield (
                 "groups",

@@ -31,7 +31,7 @@ class TransformerTiny(SequenceModel):
     """The number of attention heads; must divide `width`."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair for each invalid option."""
+        """Yield a (scenario key, error message) pair if the number of attention heads does not divide the width."""
         if self.width % self.heads:
             yield "heads", f"must divide width ({self.width}), got {self.heads}"
 

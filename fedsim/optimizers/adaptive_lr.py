@@ -22,10 +22,11 @@ MAX_GROWTH = 1.1
 
 @dataclass(frozen=True)
 class MultiplicativeLrSettings(AdaptiveLrSettings):
-    """Settings of FedHyper's client learning rate scheduler that make it multiply the rate after each local step.
+    """Settings that make FedHyper's scheduler multiply a client's learning rate by a factor after each local step.
 
-    They select the rule in the code of FedHyper's authors, instead of the default additive rule. The server's last
-    update, `server_update`, is required. Its weight, `epsilon`, must already be divided by the number of participants.
+    By default, the scheduler adds a term to the learning rate instead. The multiplicative variant follows the code of
+    FedHyper's authors. It requires `server_update`, the server's last model update. `epsilon` weights the influence of
+    that update on the learning rate. The caller must already have divided `epsilon` by the number of participants.
     """
 
 
@@ -35,7 +36,8 @@ class AdaptiveLrScheduler:
     One instance serves a group of clients that train together in one round, with one tensor row per client.
 
     For every step, call `compute_lr_multipliers`, take the step, scale it with `scale_optimizer_step_per_client`, and
-    call `update_lr_multipliers`. Clients that have finished their steps must be the last rows.
+    call `update_lr_multipliers`. Order the clients by decreasing number of local steps, so that finished clients are in
+    the last rows.
     """
 
     def __init__(self, pace: AdaptiveLrSettings, first: float) -> None:
@@ -73,8 +75,8 @@ class AdaptiveLrScheduler:
     def update_lr_multipliers(self, before: Sequence[Tensor], weights: Sequence[Tensor]) -> None:
         """Adapt FedHyper's multiplier of each client's learning rate, given the local step that was just taken.
 
-        This has an effect only with `MultiplicativeLrSettings`. `before` holds the parameters before the step, and
-        `weights` the parameters after it.
+        Only FedHyper's multiplicative variant (`MultiplicativeLrSettings`) does anything here. `before` holds the
+        parameters before the step, and `weights` the parameters after it.
         """
         import torch
 

@@ -49,7 +49,8 @@ class Optimizer(ABC):
         weight, gradient : the tensor and its gradient, with one client per entry of the first axis.
         slots : the optimizer's state tensors, with the same shape. They are updated in place too.
         rate : the learning rate.
-        count : the number of this step, from 1. If it differs between clients, a float64 tensor that broadcasts.
+        count : the optimizer's step counter, which is 1 in the first step. If the clients have different counters, pass
+            a float64 tensor that broadcasts against `weight`.
         """
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -59,7 +59,10 @@ class Apfl(PersonalMethod):
         lane.train(on_step=update_personal)
 
     def get_evaluation_params(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return the model to evaluate: alpha times the personal model plus (1 - alpha) times the global model."""
+        """Return the parameters with which APFL evaluates each client: a mixture of its personal and the global model.
+
+        The personal model has the mixing weight alpha, and the global model has 1 - alpha.
+        """
         mixture: Rows = state["alpha"] * state["v"] + (1 - state["alpha"]) * params
         return mixture
 

@@ -20,7 +20,7 @@ from fedsim.core.personal import ModelParts, PersonalMethod
 
 @dataclass(frozen=True, kw_only=True)
 class FedBn(PersonalMethod):
-    """FedBN: each client keeps the normalization layers, with their statistics (Li et al. 2021)."""
+    """FedBN: the normalization layers and their statistics stay private on each client (Li et al. 2021)."""
 
     method: Literal["fedbn"] = "fedbn"
 

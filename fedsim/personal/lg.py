@@ -22,7 +22,7 @@ from fedsim.core.personal import ModelParts, PersonalMethod
 
 @dataclass(frozen=True, kw_only=True)
 class LgFedAvg(PersonalMethod):
-    """LG-FedAvg: each client keeps the first layers, and only the last layer is shared (Liang et al. 2020)."""
+    """LG-FedAvg: each client keeps the first layers private, and only the last layer is shared (Liang et al. 2020)."""
 
     method: Literal["lg"] = "lg"
 

@@ -73,5 +73,8 @@ class PFedMe(PersonalMethod):
         return state["v"]
 
     def count_gradients(self, work: LocalTrainingConfig, counts: Counts) -> Counts:
-        """Return the number of gradients that each client computes per round: `inner_steps` for each local step."""
+        """Return the number of gradients that each client computes per round under pFedMe.
+
+        Each local step takes `inner_steps` gradient steps to fit the client's personal model.
+        """
         return self.inner_steps * work.count_steps(counts)

@@ -55,12 +55,12 @@ MAX_TIGHT_TERM = 64
 
 
 @lru_cache(maxsize=16)
-def _compute_round_rdp(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
-    """Return the Renyi differential privacy (RDP) cost of one round, for each Renyi order that is tried."""
+def _compute_renyi_privacy_per_round(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
+    """Return the Renyi differential privacy (RDP) cost of one training round, with one value per Renyi order."""
     unsampled = [order / (2 * ratio**2) for order in RDP_ORDERS]
     if share == 1.0:  # no amplification by sampling
         return tuple(unsampled)
-    bound = _compute_poisson_sampling_rdp if sampling == "poisson" else _compute_rdp_without_replacement
+    bound = _compute_renyi_dp_for_poisson_sampling if sampling == "poisson" else _compute_renyi_dp_for_fixed_cohort
     # Both bounds are valid, so use the smaller one.
     return tuple(
         min(bound(order, share, ratio), unsampled_rdp)
@@ -74,7 +74,7 @@ def _log_binomial(order: int, k: Vector) -> Vector:
     return logarithm
 
 
-def _compute_poisson_sampling_rdp(order: float, share: float, ratio: float) -> float:
+def _compute_renyi_dp_for_poisson_sampling(order: float, share: float, ratio: float) -> float:
     """Return the Renyi privacy cost of one round with Poisson sampling.
 
     Terms are added in log space to avoid overflow.
@@ -94,16 +94,16 @@ def _compute_poisson_sampling_rdp(order: float, share: float, ratio: float) -> f
     return max(0.0, float(logsumexp(density + order * likelihood) - logsumexp(density))) / (order - 1)
 
 
-def _compute_rdp_without_replacement(order: float, share: float, ratio: float) -> float:
+def _compute_renyi_dp_for_fixed_cohort(order: float, share: float, ratio: float) -> float:
     """Return the Renyi privacy cost of one round in which a fixed number of clients is sampled without replacement."""
     below, fraction = int(order), order - int(order)
-    moment = _bound_log_moment_without_replacement(below, share, ratio)
+    moment = _bound_privacy_loss_for_fixed_cohort(below, share, ratio)
     if fraction:
-        moment = (1 - fraction) * moment + fraction * _bound_log_moment_without_replacement(below + 1, share, ratio)
+        moment = (1 - fraction) * moment + fraction * _bound_privacy_loss_for_fixed_cohort(below + 1, share, ratio)
     return moment / (order - 1)
 
 
-def _bound_log_moment_without_replacement(order: int, share: float, ratio: float) -> float:
+def _bound_privacy_loss_for_fixed_cohort(order: int, share: float, ratio: float) -> float:
     """Bound the log moment of the privacy loss of one round that samples a fixed number of clients.
 
     The log moment is (order - 1) times the Renyi differential privacy cost. `order` is an integer Renyi order.
@@ -112,7 +112,7 @@ def _bound_log_moment_without_replacement(order: int, share: float, ratio: float
         return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)
     terms = _log_binomial(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
-    alternating = _compute_log_alternating_binomial_sums(ratio)
+    alternating = _compute_log_sums_for_privacy_bound(ratio)
     for index, term in enumerate(range(3, min(order, MAX_TIGHT_TERM) + 1), start=1):  # terms[0] belongs to j = 2
         other = log(4) + (alternating[term // 2] + alternating[(term + 1) // 2]) / 2
         terms[index] -= max(0.0, log(2) + term * (term - 1) / (2 * ratio**2) - other)
@@ -122,11 +122,12 @@ def _bound_log_moment_without_replacement(order: int, share: float, ratio: float
 
 
 @lru_cache(maxsize=16)
-def _compute_log_alternating_binomial_sums(ratio: float) -> tuple[float, ...]:
-    """Return log B(l) for l = 0, 2, ..., 64, which the privacy bound for sampling without replacement needs.
+def _compute_log_sums_for_privacy_bound(ratio: float) -> tuple[float, ...]:
+    """Return the logarithms of sums that the privacy bound for sampling clients without replacement needs.
 
-    B(l) = sum_i (-1)^i C(l, i) exp((i - 1) r(i)), where r(i) is the Renyi privacy cost of the Gaussian noise at order i
-    (Wang et al. 2019). The terms nearly cancel, so they are computed with 1000 digits.
+    For l = 0, 2, ..., 64, the sum is B(l) = sum_i (-1)^i C(l, i) exp((i - 1) r(i)), where r(i) is the Renyi privacy
+    cost of the Gaussian noise at order i (Wang et al. 2019). The terms nearly cancel, so they are computed with 1000
+    digits.
     """
     with localcontext() as context:
         context.prec = 1000
@@ -163,6 +164,8 @@ def compute_epsilon(
         return 0.0
     epsilons = [
         rounds * rdp + log1p(-1 / order) - log(order * delta) / (order - 1)
-        for order, rdp in zip(RDP_ORDERS, _compute_round_rdp(sampling, sampling_rate, noise_multiplier), strict=True)
+        for order, rdp in zip(
+            RDP_ORDERS, _compute_renyi_privacy_per_round(sampling, sampling_rate, noise_multiplier), strict=True
+        )
     ]
     return max(0.0, min(epsilons))

@@ -47,7 +47,8 @@ def read_free_memory(proc: Path) -> int | None:
 def _read_memory_limits(proc: Path) -> Iterator[tuple[int, Path, str]]:
     """Yield the memory limit of each cgroup that contains this process.
 
-    Each item is (limit in bytes, file with the current usage, prefix of the keys in `memory.stat`).
+    Each item has three parts: the limit in bytes, the file that reports the cgroup's current memory usage, and the
+    prefix that this cgroup version puts before the entries of its statistics file `memory.stat`.
     """
     for group in _find_cgroup_folders(proc, "memory"):
         for limit_file, usage_file, prefix in MEMORY_FILES:

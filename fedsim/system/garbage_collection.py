@@ -45,7 +45,7 @@ class UncollectedBytesCounter:
         self.nbytes = 0
 
     def collect_if_above_byte_limit(self, max_bytes: int) -> None:
-        """Run the garbage collector if more than `max_bytes` are waiting to be freed.
+        """Run Python's garbage collector if discarded objects hold more than `max_bytes`.
 
         A collection takes about 0.1 s.
         """
@@ -55,10 +55,11 @@ class UncollectedBytesCounter:
 
 
 def skip_final_collection() -> None:
-    """Skip the final garbage collections of a process that is about to exit.
+    """Skip Python's final garbage collections, so that a process that is about to exit ends sooner.
 
-    They are not skipped while a file is open for writing, because user code may rely on them to flush it. Objects in
-    cycles get no `__del__` call, which Python does not guarantee anyway. `atexit` and `weakref.finalize` still run.
+    The collections are not skipped while a file is open for writing, because user code may rely on them to flush it. If
+    they are skipped, objects in reference cycles get no `__del__` call, which Python does not guarantee anyway.
+    `atexit` and `weakref.finalize` still run.
     """
     if not has_files_open_for_writing():
         gc.freeze()

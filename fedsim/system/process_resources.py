@@ -80,9 +80,7 @@ def read_memory_ulimits() -> dict[str, int]:
 def has_files_open_for_writing() -> bool:
     """Return whether this process has a regular file open for writing, apart from its standard streams.
 
-    Return True if the platform cannot tell.
-
-    True if unknown.
+    Return True if the platform cannot list the open files.
     """
     try:
         numbers = {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}

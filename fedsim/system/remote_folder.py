@@ -132,9 +132,9 @@ class CheckpointURL:
                     files.get_file(path, str(folder / name))
 
     def remove(self, first: str | None = None) -> None:
-        """Remove the remote folder and its contents.
+        """Remove a remote checkpoint folder and its contents.
 
-        The file `first`, such as the manifest, is removed before the rest.
+        `first` names a file, such as the checkpoint's manifest, that is removed before all other files.
         """
         with self._open_filesystem() as (files, root):
             if first is not None and files.exists(f"{root}/{first}"):

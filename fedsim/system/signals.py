@@ -35,8 +35,8 @@ class StopSignals:
     Inside a `defer_signals` block, the exception is raised only when the block ends. Signal handlers are global, so
     each process has one instance, returned by `get_stop_signals()`.
 
-    Set `ignores_second_signal` in a child process whose parent kills it if it takes too long. A scheduler that stops a
-    process group reaches such a child twice: directly and through its parent.
+    A child process may receive one stop request twice: from a job scheduler, and forwarded by its parent. Set
+    `ignores_second_signal` in such a child, provided that the parent kills the child if it is slow to stop.
     """
 
     def __init__(self) -> None:

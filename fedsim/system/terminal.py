@@ -26,7 +26,7 @@ class ControlCharacterEscapingStream:
 
     Attributes
     ----------
-    rich_proxied_file : the wrapped stream. rich writes to it directly, because it emits escape sequences of its own.
+    rich_proxied_file : the wrapped stream. The library rich writes to it directly, to keep its colors.
         Text for rich must be passed through `escape_control_characters` first.
     """
 

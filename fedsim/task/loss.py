@@ -84,10 +84,10 @@ class Loss(ABC):
         return torch.ones(len(y), device=y.device)
 
     def adjust_weights_for_masking(self, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the examples' loss weights, adjusted for masked tokens. By default, they are unchanged.
+        """Return per-example loss weights that account for tokens that the loss ignores, such as padding.
 
-        `scale` holds the weights, with the shape (batches, batch size).
-        With the adjusted weights, the weighted sum of a batch's losses equals its mean loss.
+        `scale` holds the original weights, with the shape (batches, batch size). With the returned weights, the
+        weighted sum of a batch's losses equals its mean loss. This base implementation returns `scale` unchanged.
         """
         return scale
 
@@ -111,7 +111,7 @@ class Loss(ABC):
         """Transform the model's output so that autograd can compute the diagonal Fisher information from it.
 
         The squared gradients of the returned values with respect to a parameter sum to E_{y ~ p} (grad log p)^2, where
-        p is the distribution that the model predicts. Return None if the loss has no such closed form.
+        p is the distribution that the model predicts. Return None if no such values are known for this loss.
         """
         return None
 
@@ -135,10 +135,10 @@ class Loss(ABC):
 
 
 class MaskableLoss(Loss):
-    """A loss that ignores token targets of -100, such as padding and prompts. Other targets are treated as usual.
+    """A loss that ignores masked tokens, such as padding and prompts, whose target is the special value -100.
 
     An example's loss is the mean over its unmasked tokens. A batch's loss is the mean over all its unmasked tokens, as
-    in transformers. If no token is masked, every weight is exactly 1, so the weighting does not change the result.
+    in transformers. If no token is masked, the result is exactly the ordinary mean over the examples.
     """
 
     def compute_example_weights(self, y: Tensor) -> Tensor:

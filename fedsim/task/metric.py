@@ -74,7 +74,10 @@ class TaskMetric(ABC):
         """
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        """Merge the statistics, such as sums and counts, that a metric collected on two batches (by default, add)."""
+        """Merge the statistics, such as sums and counts, that a metric collected on two batches.
+
+        By default, the statistics are added elementwise.
+        """
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
     @abstractmethod

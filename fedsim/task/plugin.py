@@ -80,7 +80,7 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
     methods = {
         "compute_per_example": compute_per_example,
-        "call": _make_error_reporting_property(call, plugin_ref, "call"),
+        "call": _make_property_reporting_user_errors(call, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
         "model_output_kind": output_kind,
     }
@@ -156,7 +156,7 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
     else:
         call, options = _make_loss_or_metric_factory(extension_point, plugin_ref)
         methods |= _wrap_per_example_metric(plugin_ref) | {
-            "call": _make_error_reporting_property(call, plugin_ref, "call")
+            "call": _make_property_reporting_user_errors(call, plugin_ref, "call")
         }
     return build_plugin_config(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
 
@@ -211,8 +211,8 @@ def _make_loss_or_metric_factory(
 ) -> tuple[Callable[[Any], Any], tuple[PluginOption, ...]]:
     """Validate a user's loss or metric, and return (factory, options) for it.
 
-    The factory takes the plugin's config and returns a function of outputs and targets. The options are the arguments
-    that a scenario may set.
+    The options are those arguments of the user's code that a scenario may set. The factory takes a config with their
+    values, and returns a function that computes the loss or metric from model outputs and targets.
     """
     target = plugin_ref.target
     if isinstance(target, type):
@@ -228,7 +228,7 @@ def _make_loss_or_metric_factory(
         names = []
     if len(names) < 2:
         raise build_invalid_plugin_error(
-            extension_point, plugin_ref, "must take two arguments, the outputs and the targets"
+            extension_point, plugin_ref, "must take two arguments, the outputs and the targets of a batch"
         )
     if not inspect.isroutine(target):  # an object that can be called
         return lambda self: target, ()
@@ -236,8 +236,11 @@ def _make_loss_or_metric_factory(
     return lambda self: lambda output, y: target(output, y, **self.options()), options
 
 
-def _make_error_reporting_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
-    """Return a cached property that calls the plugin code `make`, and reports its errors with their file and line."""
+def _make_property_reporting_user_errors(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
+    """Return a cached property whose value is computed by `make`, a function that runs a user's plugin code.
+
+    If the user's code raises an exception, the error message gives the file and line where it happened.
+    """
 
     def create_guarded(self: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):
@@ -274,7 +277,7 @@ def _wrap_custom_metric_class(plugin_ref: PluginRef, metric_class: type) -> dict
     The user's class computes statistics per batch in `measure`, optionally merges them in `add`, and computes the final
     result in `value`.
     """
-    inner = _make_error_reporting_property(
+    inner = _make_property_reporting_user_errors(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
         plugin_ref,
         "inner",
@@ -299,9 +302,9 @@ def _wrap_custom_metric_class(plugin_ref: PluginRef, metric_class: type) -> dict
 
 
 def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
-    """Return, by name, the methods through which fedsim evaluates a torchmetrics metric.
+    """Adapt a torchmetrics metric to fedsim's metric interface, and return the adapter's methods by name.
 
-    They collect the outputs and targets of all batches in order, and then pass them to the metric at once.
+    The methods collect the outputs and targets of all batches in order, and then pass them to the metric at once.
     """
 
     def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:

@@ -48,7 +48,7 @@ class Lora:
     """Modules that train in full beside the adapters, such as a new head. Names are matched as in `targets`."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield a (scenario key, error message) pair if the list of target layers is empty."""
+        """Yield a (scenario key, error message) pair if the list of layers that get a LoRA adapter is empty."""
         if self.targets == ():
             yield "targets", "name at least one linear layer, or write `targets: all-linear`"
 
@@ -74,7 +74,8 @@ class Lora:
 def find_lora(model: object) -> Lora | None:
     """Return the LoRA options of a model config, or None if it has none.
 
-    A custom module may have a parameter `lora` of its own. That value belongs to the module and is not returned.
+    The constructor of a user's module may have its own argument named `lora`. That argument is not fedsim's LoRA
+    setting, and is not returned.
 
     Parameters
     ----------

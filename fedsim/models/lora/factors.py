@@ -87,7 +87,10 @@ class AdapterLayout:
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL_BUFFER_NAME))
 
     def iterate_factors(self, params: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield each layer's LoRA factors B (outputs, rank) and A (rank, inputs) from a flat model, in float64."""
+        """Yield each layer's LoRA factors B and A in float64, taken from the model's flat parameter vector.
+
+        B has the shape (outputs, rank), and A has the shape (rank, inputs).
+        """
         tensors = {**self.layout.split_into_views(params), **self.frozen_factors}
         for layer in self.layer_names:
             b, a = tensors[layer + get_factor_name_suffix("B")], tensors[layer + get_factor_name_suffix("A")]
@@ -118,8 +121,8 @@ class AdapterLayout:
     def count_residual_download_bytes(self, ranks: Array) -> int:
         """Return the bytes that clients download to receive FedEx-LoRA's changes to the pretrained weights.
 
-        `ranks` holds, for each client, the total rank of the changes that it has not yet received.
-
-        For each layer a client fetches the low-rank factors of all changes, or their dense sum if that is smaller.
+        Each change is a low-rank matrix. For each client, `ranks` holds the sum of the ranks of the changes that the
+        client has not yet received. For each layer, a client downloads either the factors of these changes or their sum
+        as one dense matrix, whichever is smaller.
         """
         return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.corrected_base_weight_shapes)

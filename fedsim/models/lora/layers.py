@@ -90,7 +90,7 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
     for layer in module.modules():
         if isinstance(layer, nn.TransformerEncoderLayer):
             # In eval mode this layer reads the base weights directly and would skip the adapters, unless it has a hook.
-            layer.register_forward_pre_hook(_disable_fast_path_hook)
+            layer.register_forward_pre_hook(_hook_disabling_transformer_fast_path)
     return config
 
 
@@ -109,9 +109,11 @@ def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
 def merge_adapters(module: nn.Module) -> None:
     """Merge each LoRA adapter into its layer's weight, and replace the layer in place by a plain one.
 
-    The merged weight is W0 + residual + s B A, with the pretrained weight W0, FedEx-LoRA's residual and the scale s.
+    The merged weight is W0 + residual + s B A. W0 is the pretrained weight, B and A are the LoRA factors, and s is
+    their scale. The residual is the correction that FedEx-LoRA has made to W0, if any.
 
-    The merged weight is a new tensor of the base's dtype, so a layer that was tied to it keeps the pretrained values.
+    The merged weight is a new tensor with the dtype of W0. Another layer that shared W0 therefore keeps the pretrained
+    values.
     """
     for name, layer in list(iterate_adapted_layers(module)):
         base = layer.base_layer
@@ -139,7 +141,7 @@ def _add_fedex_residual_to_output(layer: nn.Module, inputs: tuple[Tensor, ...], 
     return output + nn.functional.linear(inputs[0].to(residual.dtype), residual).to(output.dtype)
 
 
-def _disable_fast_path_hook(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+def _hook_disabling_transformer_fast_path(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
     """An empty forward pre-hook that keeps LoRA adapters active in `nn.TransformerEncoderLayer`.
 
     A layer without hooks takes PyTorch's fast path in evaluation mode, which would skip the adapters.
@@ -152,7 +154,7 @@ def _resolve_target_layers(module: nn.Module, lora: Lora, inside_head: Collectio
     # MultiheadAttention reads the weight of its `out_proj` without calling it, so an adapter would have no effect.
     bypassed = {id(layer.out_proj) for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
     linear = [name for name, layer in layers.items() if _is_linear_layer(layer) and id(layer) not in bypassed]
-    linear_names = ", ".join(dict.fromkeys(map(_shorten_layer_name, linear)))
+    linear_names = ", ".join(dict.fromkeys(map(_shorten_layer_name_for_message, linear)))
     advice = (
         f"the model's linear layers are {linear_names}"
         if linear_names
@@ -205,7 +207,7 @@ def _layer_name_matches_target(name: str, target: str) -> bool:
     return name == target or name.endswith(f".{target}")
 
 
-def _shorten_layer_name(name: str) -> str:
+def _shorten_layer_name_for_message(name: str) -> str:
     """Shorten a layer's dotted name for a message: keep its last part, or its last two parts if it ends in a number."""
     parts = name.split(".")
     return ".".join(parts[-2:]) if parts[-1].isdigit() else parts[-1]

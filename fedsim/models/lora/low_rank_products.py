@@ -59,7 +59,9 @@ def compute_squared_norms(left: Vector, right: Vector) -> Vector:
 def compute_inner_products(left: Vector, right: Vector, *, crossed: bool = False) -> Vector:
     """Return the Frobenius inner products between all pairs of the low-rank matrices `left[i] @ right[i]`.
 
-    With `crossed`, entry (i, j) is the inner product of `left[i] @ right[j]` and `left[j] @ right[i]`.
+    `left` and `right` are stacks of low-rank factors, such as each client's LoRA factors B and A. The result is a
+    square matrix. If `crossed` is true, its entry (i, j) is instead the inner product of `left[i] @ right[j]` and
+    `left[j] @ right[i]`.
     """
     count, _, rank = left.shape
     wide, tall = _concatenate_low_rank_factors(left, right)

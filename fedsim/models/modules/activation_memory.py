@@ -17,8 +17,8 @@ and a residual or a softmax."""
 def estimate_activation_bytes_per_example(module: nn.Module, x: Tensor) -> int:
     """Estimate the bytes of memory per example that a forward pass on the batch `x` needs, even without gradients.
 
-    The estimate is `LIVE_TENSORS` times the largest tensor that is computed from x, including the output. It depends
-    only on shapes, so it is the same on every machine.
+    The estimate is the size of the largest activation or output, times the number of tensors that are assumed to exist
+    at once (`LIVE_TENSORS`). It depends only on shapes, so it is the same on every machine.
 
     >>> estimate_activation_bytes_per_example(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
     1200

@@ -17,8 +17,8 @@ BUILTIN_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 class AttributeSnapshot:
     """A snapshot of the Python attributes of a PyTorch module and its submodules, to undo later changes to them.
 
-    Tensors, submodules and hooks keep their identity. Plain data and instances of user classes are copied. Objects from
-    libraries are kept by reference.
+    The snapshot copies plain data and instances of user classes. It only stores references to tensors, submodules,
+    hooks and objects from libraries.
     """
 
     def __init__(self, module: nn.Module) -> None:

@@ -47,10 +47,10 @@ def build_buffer_layout(module: nn.Module, mode: str) -> Buffers:
 
 
 def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
-    """Exclude a module's constant buffers from aggregation if they cannot be averaged (sparse or non-finite ones).
+    """Exclude from aggregation a module's buffers that never change and are sparse or contain NaN or infinity.
 
-    The module must be in training mode. A forward pass on the batch `x` shows which of these buffers are constant. A
-    running minimum that starts at infinity changes in that pass, so it remains part of the model.
+    Such buffers cannot be averaged. A forward pass on the batch `x` shows whether they change, so the module must be in
+    training mode. A buffer that does change, such as a running minimum that starts at infinity, is not excluded.
 
     Raises
     ------
@@ -145,9 +145,10 @@ class ModuleBuffers:
         return torch.cat(parts) if parts else torch.zeros(0)
 
     def decode(self, index: int, rows: Tensor) -> Tensor:
-        """Convert the clients' flat float32 values of one buffer back to the buffer's own shape and dtype.
+        """Convert a module buffer, such as a BatchNorm mean, from flat float32 values back to its shape and dtype.
 
-        `index` is the buffer's number, and `rows` has one row per client.
+        `index` is the buffer's position in the list of the module's buffers. `rows` holds the buffer's flat values,
+        with one row per client.
         """
         initial = self._stored[index][3]
         return _decode_buffer(rows.reshape(-1, *initial.shape), initial)

@@ -44,11 +44,12 @@ def build_model(
 ) -> nn.Module:
     """Build the PyTorch module that a model config describes, and return it in training mode.
 
-    `tokens` means that the examples are integers, and `fields` that an example is a row that holds a dict of arrays.
+    Set `tokens` if the model's inputs are integer token ids. If the model has several named inputs, such as `input_ids`
+    and `attention_mask`, `fields` describes how they are concatenated into one tensor.
 
-    If the module's own initial values are not needed, it is built on the meta device, which draws no random numbers,
-    and its parameters are set to zero. Otherwise the global random generators are seeded with (seed, numbers) during
-    construction, and restored afterwards.
+    If fedsim draws the initial weights itself, the module is built on PyTorch's meta device, which draws no random
+    numbers, and its parameters are set to zero. Otherwise the global random generators are seeded during construction,
+    and restored afterward. `numbers` are extra integers, such as a client's index, that are mixed into `seed`.
 
     Raises
     ------
@@ -85,7 +86,8 @@ def _check_model_fits_memory(config: Model, module: nn.Module) -> None:
 def build_parameter_layout(module: nn.Module, mode: str = "average") -> Layout:
     """Return the names and shapes of a module's trainable parameters and stored buffers, in the module's order.
 
-    `mode` is `model.buffers`. Frozen parameters are not part of the layout, and are never sent.
+    `mode` is the scenario's setting `model.buffers` (`average`, `local` or `frozen`), which says how buffers such as
+    BatchNorm statistics are treated. Frozen parameters are left out, because they are never sent to the server.
     """
     named = [(name, value) for name, value in module.named_parameters() if value.requires_grad]
     names, shapes = tuple(name for name, _ in named), tuple(tuple(value.shape) for _, value in named)
@@ -138,7 +140,7 @@ def _build_seeded_module(
             ):  # The file uses the parameter names from before adapters are added.
                 load_initial_weights(module, config.initial_weights_source)
             add_adapters(module, lora, config.find_head_modules(module))
-    if lines := [f"model: {config.name}: {line}" for line in _find_reasons_not_trainable(module)]:
+    if lines := [f"model: {config.name}: {line}" for line in _explain_why_module_cannot_train(module)]:
         raise ScenarioError("\n".join(lines))
     _check_model_fits_memory(config, module)
     if config.initial_weights_source is not None and lora is None:
@@ -162,7 +164,7 @@ def _materialize_lazy_layers(module: nn.Module, example: torch.Tensor) -> None:
             module.eval()(example)  # In training mode, batch normalization rejects a single example.
 
 
-def _find_reasons_not_trainable(module: nn.Module) -> Iterator[str]:
+def _explain_why_module_cannot_train(module: nn.Module) -> Iterator[str]:
     """Yield the reasons why a module cannot be trained."""
     for name, value in module.named_parameters():
         if isinstance(value, UninitializedParameter):

@@ -20,8 +20,8 @@ def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str,
 
     For one example it is E_{y ~ p(.|x)} (grad log p)^2, where p is the model's predicted distribution.
 
-    `loss.scores` maps an output to numbers whose squared derivatives sum to that expectation. The examples are
-    processed in chunks whose size depends only on the module.
+    The method `loss.compute_fisher_scores` supplies values whose squared gradients sum to that expectation. The
+    examples are processed in chunks whose size depends only on the module.
     """
 
     def compute_scores(parameters: dict[str, Tensor], example: Tensor) -> Tensor:

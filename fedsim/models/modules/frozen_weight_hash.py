@@ -18,7 +18,8 @@ from fedsim.plugins.object_state import is_instance_of_user_class
 def compute_frozen_weights_sha256(module: nn.Module, layout: Layout) -> str | None:
     """Return the SHA-256 of the frozen tensors of a newly built module, or None if it has no such tensors.
 
-    A module may load these tensors from a file or a model hub that the scenario does not mention.
+    The hash detects changed frozen weights, which a module may load from a file or a model hub that the scenario does
+    not mention.
     """
     tensors = dict(_iterate_frozen_tensors(module, layout))
     digest = sha256()
@@ -41,10 +42,12 @@ def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():
             if key not in BUILTIN_MODULE_ATTRIBUTES:
-                yield from _find_unregistered_tensors(f"{path}.{key}" if path else key, value, seen)
+                yield from _find_tensors_in_plain_attributes(f"{path}.{key}" if path else key, value, seen)
 
 
-def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
+def _find_tensors_in_plain_attributes(
+    name: str, value: object, seen: dict[int, object]
+) -> Iterator[tuple[str, Tensor]]:
     """Yield (name, tensor) for the tensors that a module's attribute holds outside of parameters and buffers.
 
     The search includes NumPy arrays, and looks inside containers, unregistered modules and user objects. `seen` holds
@@ -66,9 +69,9 @@ def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]
         items = value if isinstance(value, dict) else dict(enumerate(value))
         for index, (key, item) in enumerate(items.items()):
             # The text of other keys may contain a memory address.
-            yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else index}", item, seen)
+            yield from _find_tensors_in_plain_attributes(f"{name}.{key if isinstance(key, str) else index}", item, seen)
     elif isinstance(value, nn.Module) or is_instance_of_user_class(value):
-        yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
+        yield from _find_tensors_in_plain_attributes(name, getattr(value, "__dict__", None), seen)
 
 
 def _split_into_dense_tensors(tensor: Tensor) -> tuple[Tensor, ...]:

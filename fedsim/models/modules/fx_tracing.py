@@ -15,7 +15,7 @@ def trace(module: nn.Module) -> fx.Graph:
     """Trace a module's forward pass with torch.fx, and return its graph.
 
     While it traces, torch.fx intercepts the calls of all modules in the process. Another thread may be evaluating a
-    model at that time, so its calls are passed on.
+    model at that time, so calls from other threads run normally and are not recorded.
     """
     with _TRACING:
         return _SingleThreadFxTracer().trace(module)
@@ -31,7 +31,7 @@ class _SingleThreadFxTracer(fx.Tracer):
     def call_module(
         self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """Record a layer's call in the graph. A call from another thread is run normally instead."""
+        """Record a layer's call in the torch.fx graph. A call from another thread runs without being recorded."""
         if threading.get_ident() != self._thread:
             return forward(*args, **kwargs)
         return super().call_module(m, forward, args, kwargs)

@@ -17,8 +17,8 @@ from fedsim.models.lora.factors import RESIDUAL_BUFFER_NAME
 def enable_checkpointing(module: nn.Module) -> None:
     """Turn on gradient checkpointing, so that a module recomputes its activations. Its gradients do not change.
 
-    A model of transformers uses that library's implementation. In any other module, the blocks are the elements with
-    parameters of the outermost `nn.ModuleList` and `nn.Sequential` containers.
+    A Hugging Face model uses the implementation in transformers. Any other module is checkpointed block by block. A
+    block is a child of an outermost `nn.ModuleList` or `nn.Sequential`, and must have parameters.
 
     Raises
     ------
@@ -73,13 +73,19 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
         and key != RESIDUAL_BUFFER_NAME  # FedEx-LoRA's residual is large, and training never changes it.
     ]
     return checkpoint(
-        forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _using_pre_forward_buffers(buffers))
+        forward,
+        *inputs,
+        use_reentrant=False,
+        context_fn=lambda: (nullcontext(), _using_buffers_saved_before_forward(buffers)),
     )
 
 
 @contextmanager
-def _using_pre_forward_buffers(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
-    """Use saved copies of the buffers while activations are recomputed, so that BatchNorm updates only once."""
+def _using_buffers_saved_before_forward(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
+    """Give a module copies of its earlier buffers while gradient checkpointing repeats its forward pass.
+
+    The repeated pass then does not update the BatchNorm statistics a second time.
+    """
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:
         layer._buffers[key] = before

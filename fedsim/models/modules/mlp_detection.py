@@ -59,9 +59,13 @@ def _compute_weight_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Te
 
 
 def _trace_mlp_layers(module: nn.Module) -> list[nn.Linear | None] | None:
-    """Trace a module, and return its linear layers in order, with None for each ReLU. Return None if it is no MLP."""
+    """Trace a module with torch.fx, and return its layers in order if it is a multilayer perceptron (MLP).
+
+    The list holds the linear layers, with the placeholder None for each ReLU. If the module is not an MLP, return None
+    instead of a list.
+    """
     if isinstance(module, nn.Linear):
-        return [module] if _is_exact_type_without_hooks(module, nn.Linear) else None
+        return [module] if _is_hook_free_layer_of_type(module, nn.Linear) else None
     graph = trace(module)
     parts = dict(module.named_modules())
     steps: list[nn.Linear | None] = []
@@ -69,21 +73,21 @@ def _trace_mlp_layers(module: nn.Module) -> list[nn.Linear | None] | None:
         part = parts[node.target] if node.op == "call_module" else None
         if node.op in ("placeholder", "output") or node.target in _SHAPE_OPS | _IDENTITY_OPS:
             continue
-        if isinstance(part, nn.Linear) and _is_exact_type_without_hooks(part, nn.Linear) and part.bias is not None:
+        if isinstance(part, nn.Linear) and _is_hook_free_layer_of_type(part, nn.Linear) and part.bias is not None:
             steps.append(part)
-        elif (part is not None and _is_exact_type_without_hooks(part, nn.ReLU)) or node.target in _RELU_OPS:
+        elif (part is not None and _is_hook_free_layer_of_type(part, nn.ReLU)) or node.target in _RELU_OPS:
             steps.append(None)
-        elif not (_is_flatten_node(node, part) and not steps) and not (
-            part is not None and _is_exact_type_without_hooks(part, nn.Identity)
+        elif not (_is_flatten_operation(node, part) and not steps) and not (
+            part is not None and _is_hook_free_layer_of_type(part, nn.Identity)
         ):
             return None
     return steps
 
 
-def _is_flatten_node(node: fx.Node, part: nn.Module | None) -> bool:
-    return node.target in _FLATTEN_OPS if part is None else _is_exact_type_without_hooks(part, nn.Flatten)
+def _is_flatten_operation(node: fx.Node, part: nn.Module | None) -> bool:
+    return node.target in _FLATTEN_OPS if part is None else _is_hook_free_layer_of_type(part, nn.Flatten)
 
 
-def _is_exact_type_without_hooks(part: nn.Module, kind: type[nn.Module]) -> bool:
+def _is_hook_free_layer_of_type(part: nn.Module, kind: type[nn.Module]) -> bool:
     """Return whether a layer has exactly the type `kind` and no hooks."""
     return type(part) is kind and not (part._forward_hooks or part._forward_pre_hooks or part._backward_hooks)

@@ -7,7 +7,7 @@ from torch.nn.functional import max_pool2d
 
 
 def pool_and_relu(x: Tensor) -> Tensor:
-    """Apply 2x2 max pooling and then ReLU to a batch of images. This equals the reverse order, and is cheaper.
+    """Apply 2x2 max pooling and then ReLU to a batch of images. Applying ReLU first is equivalent, but slower.
 
     The pooling uses the channels-last memory format, for which PyTorch's CPU kernel is vectorized. The result keeps
     that format, which also speeds up the next convolution.

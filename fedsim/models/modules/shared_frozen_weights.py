@@ -154,7 +154,7 @@ def _compute_parameter_byte_offsets(frozen: Mapping[str, Tensor]) -> dict[str, i
 
 
 def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedMemorySegment, list[str]]:
-    """Find a shared memory segment that holds most of the given parameters, or create one.
+    """Find a shared memory segment that already holds most of a model's frozen parameters, or create one.
 
     Return the segment and the names of the parameters that it holds.
     """

@@ -14,8 +14,8 @@ from torch.func import functional_call
 def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
     """Return `module(x)` computed with other parameter values, named as in `named_parameters()`.
 
-    `torch.func.functional_call` alone swaps the parameters of a layer once for each name of the layer, and then
-    restores the wrong ones. This function replaces each parameter once, so the module is unchanged afterwards.
+    If a layer is registered under several names, `torch.func.functional_call` replaces its parameters several times,
+    and then restores the wrong ones. This function replaces each parameter once, so the module is unchanged afterwards.
     """
     if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
         return call_with_parameters(
@@ -51,11 +51,11 @@ def find_tensors_sharing_memory(module: nn.Module) -> list[list[tuple[str, Tenso
         for group in by_storage.values()
         if len(group) > 1
         and any(tensor.requires_grad for _, tensor in group)
-        and _have_overlapping_storage([t for _, t in group])
+        and _do_tensors_overlap_in_memory([t for _, t in group])
     ]
 
 
-def _have_overlapping_storage(tensors: list[Tensor]) -> bool:
+def _do_tensors_overlap_in_memory(tensors: list[Tensor]) -> bool:
     """Return whether any two of the tensors, which are views of one storage, overlap in memory."""
     used = torch.zeros(tensors[0].untyped_storage().nbytes(), dtype=torch.bool)
     for tensor in tensors:

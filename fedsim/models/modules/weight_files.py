@@ -63,14 +63,17 @@ def match_state_dict_names(saved: Collection[str], wanted: Collection[str]) -> d
     for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
         if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
             return {name: name.removeprefix(prefix) for name in saved}
-    saved_names, module_names = _index_names_without_wrapper_prefix(saved), _index_names_without_wrapper_prefix(wanted)
+    saved_names, module_names = (
+        _map_unprefixed_to_full_tensor_names(saved),
+        _map_unprefixed_to_full_tensor_names(wanted),
+    )
     matches = {
         name: module_names[bare] for bare, name in saved_names.items() if bare in module_names and name not in wanted
     }
     return {name: matches.get(name, name) for name in saved}
 
 
-def _index_names_without_wrapper_prefix(names: Collection[str]) -> dict[str, str]:
+def _map_unprefixed_to_full_tensor_names(names: Collection[str]) -> dict[str, str]:
     """Map tensor names with `module.` and `_orig_mod.` removed to the full names. Ambiguous names are left out."""
     groups: dict[str, list[str]] = {}
     for name in names:

@@ -54,10 +54,10 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, folder: Pat
 
     Parameters
     ----------
-    config : a model with `lora`.
-    module : a module of that model. It supplies the tensors that do not train, such as a frozen factor.
+    config : the model config, which must have LoRA options.
+    module : the PyTorch module built from `config`. It supplies the tensors that do not train, such as a frozen factor.
     trained : the trained tensors by name.
-    folder : an existing folder.
+    folder : the existing folder into which the files are written.
     """
     layers = _find_fully_trained_layers(config, module)
     factors = tuple(f"{name}.lora_{factor}." for name, _ in iterate_adapted_layers(module) for factor in "AB")

@@ -25,7 +25,7 @@ class ModelFiles:
 
     Attributes
     ----------
-    commit : the commit on the hub; None for a folder of the user.
+    commit : the model's commit hash on the Hugging Face hub, or None if the model is a local folder.
     files : the names of the downloaded files.
     """
 
@@ -39,7 +39,7 @@ class ModelFiles:
 
 
 def is_folder_path(path: str, folder: str) -> bool:
-    """Return whether `model.path` means a folder. Otherwise it is a name on the hub, such as `owner/model`."""
+    """Return whether a pretrained model's `path` is a local folder, and not a Hugging Face name like `owner/model`."""
     return (
         path.startswith((".", "/", "~"))
         or path.endswith("/")
@@ -52,7 +52,7 @@ def check_model_folder(directory: Path) -> Iterator[str]:
     """Yield an error message if a folder does not hold a pretrained model in the format of transformers."""
     if not directory.is_dir():
         problem = "is a file" if directory.exists() else "does not exist"
-        yield f"{directory} {problem}; give a model's folder or its hub name"
+        yield f"{directory} {problem}; give a model's folder or its hub name on Hugging Face"
     elif (directory / "adapter_config.json").is_file():
         yield f"{directory} holds only a peft adapter; give the base model, or a model with the adapter merged into it"
     elif not (directory / "config.json").is_file():

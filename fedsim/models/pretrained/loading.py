@@ -66,10 +66,10 @@ def load_config(model: PretrainedOptions) -> PreTrainedConfig:
 
     Raises
     ------
-    ScenarioError : the configuration cannot be read, needs remote code, or its architecture lacks the head.
+    ScenarioError : the configuration cannot be read, needs remote code, or does not support the task in `model.head`.
     """
     config: PreTrainedConfig = _load_pretrained(model, "AutoConfig", "configuration")
-    heads = [head for head in _HEAD_CLASSES if _architecture_supports_head(config, head)]
+    heads = [head for head in _HEAD_CLASSES if _architecture_supports_task_head(config, head)]
     if model.head not in heads and not (model.trust_remote_code and hasattr(config, "auto_map")):
         advice = f"use {' or '.join(heads)}" if heads else "use another model"
         raise ScenarioError(f"model.head: {model.path} ({config.model_type}) cannot be used for {model.head}; {advice}")
@@ -172,7 +172,7 @@ def _load_pretrained(model: PretrainedOptions, loader: str, what: str, **options
         raise ScenarioError(f"model.path: the {what} of {model.path} cannot be loaded: {reason}") from error
 
 
-def _architecture_supports_head(config: PreTrainedConfig, head: str) -> bool:
+def _architecture_supports_task_head(config: PreTrainedConfig, head: str) -> bool:
     if type(config) not in getattr(transformers, _HEAD_CLASSES[head][1]):
         return False
     # transformers also has this head for encoders such as BERT, but they would see the token that they must predict.

@@ -31,8 +31,8 @@ class TokenizedTexts:
     Attributes
     ----------
     ids : the input ids of each row.
-    targets : for a language model, the token that follows each input, or -100 where it does not count.
-    num_truncated : the number of rows that were longer than the limit.
+    targets : for a language model, the token that follows each input, or -100 where the loss ignores it.
+    num_truncated : the number of texts that were cut to the maximum sequence length.
     """
 
     ids: list[list[int]]
@@ -85,7 +85,10 @@ class TextEncoder:
         )
 
     def _apply_chat_template(self, prompt: str, response: str) -> tuple[str, str]:
-        """Apply the chat template to a prompt and a response. Return the text before the response, and the rest."""
+        """Format a prompt and a response with the tokenizer's chat template.
+
+        Return the formatted text as two strings, split where the response begins.
+        """
         question = {"role": "user", "content": prompt}
         format_turns = self._tokenizer.apply_chat_template
         start = str(format_turns([question], tokenize=False, add_generation_prompt=True))
@@ -133,9 +136,10 @@ def _get_max_sequence_length(config: PreTrainedConfig) -> int:
 
 
 def truncate_prompt_and_response(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
-    """Truncate a prompt and its response to `limit` tokens in total: the prompt at its start, the response at its end.
+    """Truncate a prompt and its response, both lists of token ids, to `limit` tokens in total.
 
-    The prompt is cut only as far as is needed to leave half of the limit to the response.
+    The prompt loses tokens at its start, and the response at its end. The prompt is cut only as far as is needed to
+    leave up to half of the `limit` tokens for the response.
 
     >>> truncate_prompt_and_response([1], [5, 6, 7, 8], 4)
     ([1], [5, 6, 7])

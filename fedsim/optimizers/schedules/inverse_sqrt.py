@@ -26,5 +26,8 @@ class InverseSqrt(Schedule):
     """Added to the round number; a larger offset slows the decay."""
 
     def get_lr(self, initial_lr: float, count: int) -> float:
-        """Return the initial learning rate times sqrt((1 + offset) / (count + offset)) for round `count`."""
+        """Return the initial learning rate times sqrt((1 + offset) / (count + offset)).
+
+        `count` is the round number, which starts at 1. A larger `offset` option slows the decay.
+        """
         return initial_lr * sqrt((1 + self.offset) / (count + self.offset))

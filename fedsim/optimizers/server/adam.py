@@ -54,7 +54,10 @@ class Adam(UpdateTransform):
         return Moments(np.zeros(size), np.full(size, self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
-        """Update Adam's two moment estimates, and return the first divided by the square root of the second."""
+        """Take one FedAdam step on the aggregated update, and return the new state and the rescaled update.
+
+        The rescaled update is Adam's first moment estimate divided by the square root of the second moment estimate.
+        """
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.second + (1 - self.beta2) * update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

@@ -56,7 +56,10 @@ class Amplify(UpdateTransform):
     """The amplification factor; 1 has no effect."""
 
     def init(self, params: Parameters) -> AmplifyState:
-        """Return the optimizer's initial state: the initial model, from which the first period's change is measured."""
+        """Return the initial state of the server optimizer `amplify`, which holds the initial global model.
+
+        This optimizer periodically scales up the model's change since the model in its state.
+        """
         return AmplifyState(params)
 
     def _save_model_at_period_start(self, state: AmplifyState, server: ServerStepInfo) -> AmplifyState:
@@ -78,8 +81,8 @@ class Amplify(UpdateTransform):
     def apply_without_update(self, state: AmplifyState, server: ServerStepInfo) -> tuple[AmplifyState, Vector | None]:
         """Return the new state and the server update for a round in which no client update was aggregated.
 
-        In every `period`-th round, the update still scales the model's change over the last `period` rounds by
-        `factor`. Otherwise the update is None.
+        The server optimizer `amplify` acts once every `period` rounds, even if that round is empty. Its update then
+        multiplies the model's change over the last `period` rounds by `factor`. In other rounds, the update is None.
         """
         state = self._save_model_at_period_start(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):

@@ -35,7 +35,7 @@ from fedsim.core.server_optimizer import (
 
 @dataclass(frozen=True, kw_only=True)
 class Lamb(UpdateTransform):
-    """LAMB: scale Adam's bias-corrected direction to the norm of each tensor (You et al. 2020).
+    """LAMB as a server optimizer: rescale each layer's Adam step to the norm of its weights (You et al. 2020).
 
     >>> transform, server = Lamb(beta1=0.0, beta2=0.0, eps=1.0), ServerStepInfo(1, np.array([3.0, 4.0], np.float32))
     >>> transform.apply(transform.init(server.params), np.array([1.0, 0.0]), server)[1].tolist()

@@ -40,6 +40,9 @@ class Momentum(UpdateTransform):
         return Moments(np.zeros(size), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
-        """Decay the momentum buffer, add the update to it, and return the buffer as the new update."""
+        """Take one step of server momentum (FedAvgM) on the aggregated client update.
+
+        The momentum buffer is decayed, and the update is added to it. The buffer is returned as the new update.
+        """
         first = self.momentum * state.first + update
         return Moments(first, state.second), first

@@ -46,7 +46,10 @@ class Yogi(UpdateTransform):
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
-        """Update Yogi's two moment estimates, and return the first divided by the square root of the second."""
+        """Take one FedYogi step on the aggregated update, and return the new state and the rescaled update.
+
+        The rescaled update is Yogi's first moment estimate divided by the square root of the second moment estimate.
+        """
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         square = update**2
         second = state.second - (1 - self.beta2) * square * np.sign(state.second - square)  # u

@@ -56,7 +56,7 @@ class Bce(ElementwiseLoss):
     ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted binary cross-entropy, and its gradient with respect to the logits.
 
-        For K logits z per example, the gradient is scale * (sigmoid(z) - y) / K.
+        For an example with K logits z, targets y and the weight `scale`, the gradient is scale * (sigmoid(z) - y) / K.
         """
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
         losses = self.compute_elementwise(output, wanted).mean(2).mul_(scale).sum(1)

@@ -79,8 +79,9 @@ class CrossEntropy(Loss):
     ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted cross-entropy, and its gradient with respect to the logits.
 
-        For logits z, the gradient is scale * (softmax(z) - onehot(y)). The class axis is moved to the front, because a
-        softmax over the first axis is vectorized and several times as fast.
+        For an example with logits z, label y and the weight `scale`, the gradient is scale * (softmax(z) - onehot(y)).
+        The class axis is moved to the front, because a softmax over the first axis is vectorized and several times as
+        fast.
         """
         import torch
 

@@ -34,7 +34,7 @@ class Mse(ElementwiseLoss):
     ) -> tuple[Tensor, Tensor]:
         """Return each client's weighted squared error, and its gradient with respect to the outputs.
 
-        For K outputs z per example, the gradient is scale * 2 (z - y) / K.
+        For an example with K outputs z, targets y and the weight `scale`, the gradient is scale * 2 (z - y) / K.
         """
         residual = (logits + bias.unsqueeze(1)).sub_(y.reshape(logits.shape))
         losses = residual.square().mean(2).mul_(scale).sum(1)

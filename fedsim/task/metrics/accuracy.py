@@ -23,5 +23,5 @@ class Accuracy(MeanMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Return the number of correct predictions and the number of labels."""
+        """Return a batch's number of correct predictions and its number of labels, from which accuracy is computed."""
         return to_float_arrays((predict_labels(output, y) == y).sum(), y.numel())

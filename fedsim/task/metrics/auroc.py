@@ -62,7 +62,7 @@ class Auroc(TaskMetric):
 def _compute_binary_auroc(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
     """Return the area under the ROC curve for binary targets.
 
-    Ranks replace the scores, because torchmetrics would pass the scores through a sigmoid.
+    torchmetrics receives the ranks of the scores instead of the scores, because it would apply a sigmoid to raw scores.
     """
     import torch
     from torchmetrics.functional.classification import binary_auroc

@@ -28,7 +28,7 @@ class F1Macro(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Return each class's true positives, predicted positives and actual positives."""
+        """Count each class's true positives, predicted positives and actual positives in a batch, for macro F1."""
         return count_positives_by_class(output, y)
 
     def value(self, totals: BatchStatistics) -> float:

@@ -22,5 +22,5 @@ class MeanAbsoluteError(MeanMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Return the sum of absolute errors and the number of elements."""
+        """Return a batch's sum of absolute prediction errors, and the number of target values in that sum."""
         return to_float_arrays((output.double() - y.double()).abs().sum(), y.numel())

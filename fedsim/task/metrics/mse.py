@@ -22,5 +22,5 @@ class MeanSquaredError(MeanMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Return the sum of squared errors and the number of elements."""
+        """Return a batch's sum of squared prediction errors, and the number of target values in that sum."""
         return to_float_arrays((output.double() - y.double()).square().sum(), y.numel())

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class TopK(MeanMetric):
-    """The fraction of labels among the k highest-scoring classes; `top_5` is short for `{kind: top_k, k: 5}`.
+    """Top-k accuracy: the fraction of examples whose true label is among the k highest-scoring classes.
+
+    In a scenario, `top_5` is short for `{kind: top_k, k: 5}`.
 
     Ties go to the class with the lower index.
     """

@@ -44,8 +44,9 @@ def factorize_aggregation_error(coefficients: Vector, d_b: Vector, d_a: Vector) 
 
     The full error matrix is never formed.
 
-    The result is L (k, m, r) and R (k, r, n) with sum_j L_j R_j = sum_j c_j dB_j dA_j - dB* dA*, for k updates of rank
-    r to a weight of shape (m, n). dB* and dA* are the aggregated changes of the factors.
+    Each of k clients sends the changes dB_j and dA_j of its two factors. The factors have rank r, and adapt a weight of
+    shape (m, n). With the aggregated changes dB* and dA*, the error is sum_j c_j dB_j dA_j - dB* dA*. The result is two
+    arrays, L of shape (k, m, r) and R of shape (k, r, n), such that sum_j L_j R_j equals this error.
 
     Parameters
     ----------
@@ -59,8 +60,8 @@ def compute_aggregation_error_rank(coefficients: Vector, rank: int) -> int:
     """Return an upper bound on the rank of the correction that FedEx-LoRA adds to a pretrained weight.
 
     The correction compensates for averaging the LoRA factors separately. Its rank determines how many bytes the clients
-    download. `coefficients` are the clients' aggregation weights. If they sum to 1, one client's term follows from the
-    others, and the rank is lower.
+    download. `coefficients` are the clients' aggregation weights. Each client with a nonzero weight adds `rank`, the
+    rank of the LoRA adapter, to the bound. If the weights sum to 1, the bound counts one client fewer.
 
     >>> compute_aggregation_error_rank(np.array([0.5, 0.5]), 8)
     8
