@@ -38,7 +38,7 @@ def create_apps(folder: Path) -> tuple[ServerApp, ClientApp]:
         _run_scenario(_load_scenario(folder, *_read_run_config(context)), grid, context)
 
     return server_app, NodeApp(
-        lambda context: _create_host(folder, *_read_run_config(context)),
+        lambda context: _create_training_host(folder, *_read_run_config(context)),
         lambda context: _load_experiment(folder, *_read_run_config(context)).inputs,
     )
 
@@ -63,7 +63,7 @@ def _load_experiment(folder: Path, name: str, overrides: str) -> Experiment:
 
 
 @lru_cache(maxsize=1)
-def _create_host(folder: Path, name: str, overrides: str) -> Host:
+def _create_training_host(folder: Path, name: str, overrides: str) -> Host:
     experiment = _load_experiment(folder, name, overrides)
     return Host(experiment.build_host_plan(), experiment.data, range(experiment.num_nodes))
 

@@ -167,7 +167,7 @@ class ServerAppStrategy(RuleStrategy):
         self._sample_clients, self._evaluation = choose, evaluation
         self._client_of_node: dict[int, int] = {}
         self._connected_clients: set[int] = set()
-        self._model: _ModelLayout | None = None
+        self._model: _FlatModelConverter | None = None
         self._node: Node | None = None
 
     def summary(self) -> None:
@@ -186,13 +186,13 @@ class ServerAppStrategy(RuleStrategy):
         """Build the training messages for this round's participants, in the same format as Flower's FedAvg."""
         self._update_connected_clients(grid, wait=self._model is None)
         if self._model is None or server_round == 1:  # `start` may be called again, with other arrays.
-            self._model = _ModelLayout.from_arrays(arrays)
+            self._model = _FlatModelConverter.from_arrays(arrays)
             self.layout, self.num_buffer_values = self._model.layout, self._model.layout.buffers.size
             self.initialize_state(self._model.flatten(arrays))
             names = (DELTA,) if self.stores_updates else ()
             size = self.layout.size
-            # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
-            self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
+            # No training happens here, and `_ReceivedClientUpdates` has the only parts of a Trainer that a node uses.
+            self._node = Node(0, _ReceivedClientUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
         assert self.state is not None, "the first call initializes the state"
         self._task = self.build_node_training_tasks(server_round).get(0)
         config["server-round"] = server_round
@@ -261,11 +261,11 @@ class ServerAppStrategy(RuleStrategy):
             log(WARNING, "%d nodes are connected, but num_clients is %d; the others are ignored", len(node_ids), count)
         for node in node_ids:
             if node not in self._client_of_node and len(self._client_of_node) < count:
-                self._client_of_node[node] = _get_client_number(grid, node, self._client_of_node, count)
+                self._client_of_node[node] = _choose_client_id_for_node(grid, node, self._client_of_node, count)
         self._connected_clients = {self._client_of_node[node] for node in node_ids if node in self._client_of_node}
 
 
-def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
+def _choose_client_id_for_node(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
     """Return the fedsim client id to assign to a newly connected Flower node.
 
     This is the node's index if fedsim simulates the nodes, and otherwise the lowest unused id.
@@ -276,14 +276,14 @@ def _get_client_number(grid: Grid, node: int, taken: Mapping[int, int], count: i
 
 
 @dataclass(frozen=True)
-class _ModelLayout:
-    """The layout of a model's arrays in one vector: trainable parameters first, then buffers."""
+class _FlatModelConverter:
+    """Converts between a model's named arrays and one flat vector: the trainable parameters first, then the buffers."""
 
     layout: Layout
     dtypes: Mapping[str, np.dtype[Any]]
 
     @classmethod
-    def from_arrays(cls, record: ArrayRecord) -> _ModelLayout:
+    def from_arrays(cls, record: ArrayRecord) -> _FlatModelConverter:
         """Work out which of a model's named arrays are parameters and which are buffers, and record their shapes."""
         arrays = {name: array.numpy() for name, array in record.items()}
         buffer_arrays = {
@@ -336,7 +336,7 @@ class _ModelLayout:
         return arrays
 
 
-class _ReceivedUpdates:
+class _ReceivedClientUpdates:
     """A stand-in for a local trainer that returns the updates already received from Flower clients.
 
     It lets fedsim aggregate these updates with the same code as the updates of its own simulated clients.

@@ -28,8 +28,8 @@ class ModelVersion:
     Attributes
     ----------
     params : the model's parameters.
-    order : the extra data that the strategy sent to the clients with this model, if any.
-    jobs : the numbers of the training jobs to which the per-client values in that data belong.
+    order : the extra data that the strategy sent to the clients with this model, if any. It can hold per-client values.
+    jobs : the ids of the training jobs that started from this model, in the same order as those per-client values.
     """
 
     params: Parameters
@@ -41,10 +41,13 @@ class ModelVersion:
 class JobsInFlight:
     """An asynchronous server's record of the training jobs that clients have started but not delivered yet.
 
+    A job is one client's local training. The simulator may compute a job's update before its simulated arrival time.
+
     Attributes
     ----------
-    versions : the versions of the global model from which the jobs started.
-    trained, slots : the numbers of the jobs whose updates are already computed, and where their nodes store them.
+    versions : the past global models from which the jobs started, by version number.
+    trained : the ids of the jobs whose updates are already computed.
+    slots : for each job in `trained`, the position at which its node stores the update.
     """
 
     versions: Mapping[int, ModelVersion]
@@ -102,7 +105,8 @@ class RoundResult:
     replies, failures : the nodes' replies, and the clients that failed.
     coefficients : the weights of the new and stored client updates in `update`; None if the rule is not linear.
     diagnostics : the rule's own metrics.
-    extra_bytes : the bytes per client in addition to the model (down) and the delta (up); None if nothing is sent.
+    extra_bytes : the bytes that a client downloads besides the model, and uploads besides its update. None in a round
+        without communication.
     lora_error : the aggregation error, if the server aggregates LoRA factors.
     """
 
@@ -120,10 +124,10 @@ class RoundResult:
 
 
 class ServerStrategy(Strategy):
-    """The base class of Flower strategies that keep a global model, in a state that checkpoints can save and restore.
+    """The base class of fedsim's Flower strategies that keep a global model. Checkpoints save and restore their state.
 
-    `choose_participants` and `step` do the same as Flower's `configure_train` and `aggregate_train`, but they can skip
-    the conversion to Flower's records, and they return more detail.
+    fedsim's training loop calls `choose_participants` and `step` in place of Flower's `configure_train` and
+    `aggregate_train`. These two methods can skip the conversion to Flower's records, and they return more detail.
     """
 
     state: ServerState | None = None
@@ -147,10 +151,10 @@ class ServerStrategy(Strategy):
         return ((state.params, None),)
 
     def list_client_state_running_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the means of per-client vectors that the server updates incrementally, to check their rounding error.
+        """Yield the server's running means of vectors that the clients store, to check their rounding error.
 
-        An example is FedVARP's mean of the clients' stored updates. Each item has the name of the vector, its running
-        mean, and the clients' weights (N,) in that mean.
+        For example, FedVARP's server updates the mean of the clients' stored updates incrementally in each round. Each
+        item holds the name of the vector, the running mean, and the clients' weights (N,) in that mean.
         """
         yield from ()
 

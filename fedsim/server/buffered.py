@@ -45,7 +45,8 @@ class BufferedStrategy(RuleStrategy):
 
     Parameters
     ----------
-    cursor : the position in the schedule. The other parameters are those of `RuleStrategy`.
+    cursor : reads the schedule that says which client updates arrive in each server step.
+    *args, **kwargs : the parameters of the base class `RuleStrategy`, such as the aggregation rule.
     """
 
     def __init__(self, *args: Any, cursor: ScheduleCursor, **kwargs: Any) -> None:
@@ -82,7 +83,7 @@ class BufferedStrategy(RuleStrategy):
         for job in step.buffer:
             arrivals.setdefault(job.client % self.num_nodes, []).append(job)
         tasks = super().build_node_training_tasks(server_round)
-        ahead = self._choose_client_jobs_to_train_early(arrivals)
+        ahead = self._choose_clients_to_train_in_advance(arrivals)
         # All tasks share the same mappings, so that a back end sends each version once.
         needed = {job.version for job in step.buffer if job.number not in self._slots}
         needed |= {job.version for jobs in ahead.values() for job in jobs}
@@ -98,7 +99,7 @@ class BufferedStrategy(RuleStrategy):
             )
         return tasks
 
-    def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+    def _build_global_model_array_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
         return records.build_model_versions_record(next(iter(tasks.values()))) if tasks else arrays
 
     def _snapshot_global_model(self, state: ServerState, step: ServerStep) -> ModelVersion:
@@ -137,13 +138,14 @@ class BufferedStrategy(RuleStrategy):
             else NO_INSTRUCTIONS
         )
 
-    def _choose_client_jobs_to_train_early(
+    def _choose_clients_to_train_in_advance(
         self, arrivals: Mapping[int, Sequence[TrainingJob]]
     ) -> dict[int, list[TrainingJob]]:
-        """Choose the asynchronous training jobs (one client's local training each) that each node computes now.
+        """Choose which clients each node trains now, in a simulation of asynchronous training.
 
-        A node trains only if an update that arrives in this server step is not computed yet. For speed, it fills its
-        last batch of clients with the jobs that will arrive soonest. Each job gets a storage slot for its update.
+        A node trains only if this server step needs an update from it that is not computed yet. Clients train in
+        batches, so the node fills any free places in a batch with the clients whose updates are due next. Each computed
+        update gets a storage slot, where it waits until its simulated arrival.
         """
         if not self._lane_size:
             return {}
@@ -201,14 +203,15 @@ class BufferedStrategy(RuleStrategy):
         delays = invited.staleness[self._find_arrived_update_indices(invited, replies)]
         return replace(super()._build_cohort_from_replies(invited, replies), delays=delays)
 
-    def _add_server_terms_to_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Complete the aggregation rule's weighted sums with those that the asynchronous server computes itself.
+    def _add_server_terms_to_update_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+        """Add the sums that an asynchronous server computes itself to the sums of client updates from the nodes.
 
-        These sum, over the arrived updates, the global model that the client started from minus the current one.
+        Some aggregation rules need a weighted sum of x_i - x over the arrived updates. Here x_i is the old global model
+        from which client i started training, and x is the current one. Only the server holds these models.
         """
         assert self.state is not None
         sums, size = (
-            dict(super()._add_server_terms_to_sums(sums, invited, replies)),
+            dict(super()._add_server_terms_to_update_sums(sums, invited, replies)),
             len(self.state.params) - self.num_buffer_values,
         )
         for name, request in self._lag_requests.items():

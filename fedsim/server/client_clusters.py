@@ -64,7 +64,7 @@ class ClusterState(VariableSizeState):
 
 
 @dataclass(frozen=True)
-class _ClusterRoundState:
+class _ClientClusterRoundState:
     """One client cluster in the current round of clustered FL: its clients, strategy and number of messages sent."""
 
     model: int
@@ -106,7 +106,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             create_initial_model,
             projection,
         )
-        self._clusters: list[_ClusterRoundState] = []
+        self._clusters: list[_ClientClusterRoundState] = []
         self._round_state: ClusterState | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._num_extra_models = 0
@@ -130,7 +130,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             self.create_strategy_for_cluster(np.flatnonzero(cluster_of == k)).initialize_state(start)
             for k, start in enumerate(starts)
         )
-        self.state = self._build_mean_model_state(
+        self.state = self._average_cluster_models_into_state(
             ClusterState(self.rule.start(self.population), cluster_of, states, self)
         )
         return self.state
@@ -194,7 +194,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
                     server_round, records.build_array_record(params=cluster_state.params), config, grid
                 )
             )
-            self._clusters.append(_ClusterRoundState(model, members, strategy, len(cluster_messages)))
+            self._clusters.append(_ClientClusterRoundState(model, members, strategy, len(cluster_messages)))
             messages += cluster_messages
         return messages
 
@@ -232,14 +232,13 @@ class ClusterStrategy(ServerStrategy, RunConstant):
     def _reassign_clients(
         self, clusters: ClusterState, placement: ClusterAssignment, round: int, grid: NodeGrid
     ) -> ClusterState:
-        """Move clients to their newly assigned clusters, along with the state that the server keeps for each client.
+        """In clustered FL, move clients to their new clusters, along with the server's state for each client.
 
-        A changed cluster's means over its clients, such as that of their stored updates, are recomputed. To tell which
-        arrays of a state are per client, this builds the state for a model with no parameters, and takes the arrays
-        whose length is the number of clients.
+        If a cluster gains or loses clients, its means over clients (such as the mean stored update) are recomputed.
         """
         count = self.population.num_clients
         if self._per_client_arrays is None:
+            # In the state for a model with no parameters, only per-client arrays have one entry for each client.
             empty_state = flatten_state(
                 self.create_strategy_for_cluster(np.arange(count)).initialize_state(np.zeros(0, np.float32))
             )
@@ -309,7 +308,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             assert cluster.strategy.state is not None, "`step` sets the state"
             states[cluster.model] = cluster.strategy.state
         before, clusters = self._round_state, replace(self._round_state, server_states=tuple(states))
-        self.state = self._build_mean_model_state(clusters)
+        self.state = self._average_cluster_models_into_state(clusters)
         vectors = {"cluster": clusters.cluster_of, **self.rule.get_cluster_plot_data(clusters.clustering)}
         combined = (
             replace(results[0], previous_rule_state=before)
@@ -357,7 +356,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
             else (extra_bytes[0] + num_extra_models * self.state.params.nbytes, extra_bytes[1])
         )
 
-    def _build_mean_model_state(self, clusters: ClusterState) -> ServerState:
+    def _average_cluster_models_into_state(self, clusters: ClusterState) -> ServerState:
         """Return the server state whose parameters are the weighted mean of the clusters' models."""
         if len(clusters.server_states) == 1:
             return ServerState(clusters.server_states[0].params, clusters, None)
@@ -400,9 +399,10 @@ class ClusterStrategy(ServerStrategy, RunConstant):
     def _combine_client_coefficients(
         self, shares: Sequence[float], results: Sequence[RoundResult], order: Ids
     ) -> Coefficients | None:
-        """Return the weight of each client's update in the change of the weighted mean of all clusters' models.
+        """In clustered FL, return each client's aggregation weight in a round, combined over all clusters.
 
-        Return None if a cluster's aggregation rule is not linear in the clients' updates.
+        The weights describe how the clients' updates change the weighted mean of the clusters' models. Return None if a
+        cluster's aggregation rule is not linear in the clients' updates.
         """
         parts = [result.coefficients for result in results if result.coefficients is not None]
         if len(parts) < len(results):
@@ -436,6 +436,7 @@ class ClusterStrategy(ServerStrategy, RunConstant):
 def _sum_lora_aggregation_errors(results: Sequence[LoraAggregationError]) -> LoraAggregationError | None:
     """In clustered FL with LoRA, sum over the clusters the error of averaging the factors B and A separately.
 
-    The ranks of the clusters' corrections to the base weights are summed too, because a client may join any cluster.
+    A cluster may compensate for this error with a low-rank change to its base weights. The ranks of these changes are
+    summed too, because a client may join any cluster and must then download that cluster's changes.
     """
     return LoraAggregationError(*map(sum, zip(*map(astuple, results), strict=True))) if results else None

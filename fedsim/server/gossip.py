@@ -106,7 +106,7 @@ class GossipStrategy(Strategy):
             node: encode_node_command("train", {"round": server_round}, clients=training[node_of_client == node])
             for node in np.unique(node_of_client)
         }
-        return self._build_messages(contents, MessageType.TRAIN, server_round, grid)
+        return self._build_node_messages(contents, MessageType.TRAIN, server_round, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -147,7 +147,7 @@ class GossipStrategy(Strategy):
             if len(rows.clients) or len(senders):
                 parts = {name: getattr(rows, name) for name in MIXING_ROW_FIELDS}
                 contents[node] = encode_node_command("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
-        return self._build_messages(contents, MERGE_MESSAGE_TYPE, server_round, grid)
+        return self._build_node_messages(contents, MERGE_MESSAGE_TYPE, server_round, grid)
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> GossipRoundResult:
         """Finish a gossip round after the clients have averaged their models, and return the round's details."""
@@ -172,7 +172,7 @@ class GossipStrategy(Strategy):
 
         For this, each node shares the sum of its own clients' models.
         """
-        return self._build_messages(
+        return self._build_node_messages(
             {node: encode_node_command("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid
         )
 
@@ -183,7 +183,7 @@ class GossipStrategy(Strategy):
             node: encode_node_command("judge", {}, clients=sampled[sampled % self.num_nodes == node])
             for node in range(self.num_nodes)
         }
-        return self._build_messages(contents, EVALUATE_MESSAGE_TYPE, server_round, grid)
+        return self._build_node_messages(contents, EVALUATE_MESSAGE_TYPE, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Skip Flower's aggregation of evaluation results, because the gossip training loop computes the metrics."""
@@ -209,8 +209,11 @@ class GossipStrategy(Strategy):
         assert self._round.invited.round == round, "the call belongs to another round"
         return self._round
 
-    def _build_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
-        """Build one Flower message per node from `contents`, and add the bytes to the gossip round's traffic."""
+    def _build_node_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
+        """Build the Flower messages for one phase of a gossip round, and add their bytes to the round's traffic.
+
+        `contents` holds the payload for each node.
+        """
         ids = sorted(grid.get_node_ids())
         if self._round is not None:
             self._round.bytes_down += sum(count_message_bytes(content) for content in contents.values())

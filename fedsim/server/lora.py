@@ -72,7 +72,7 @@ class LoraServer:
     adapters : the model's LoRA adapters.
     rule : the aggregation rule.
     weights : (N,) the objective weights of the clients that train this model.
-    client_ids : (N,) the ids of these clients in the run.
+    client_ids : (N,) the ids of these clients. In clustered FL, they are a subset of the run's clients.
     """
 
     adapters: AdapterLayout
@@ -92,10 +92,11 @@ class LoraServer:
         return by_name
 
     def build_instructions(self, cohort: Cohort, scale: Vector | None) -> ClientInstructions:
-        """Return the learning-rate scale factors to send to the participants while a LoRA matrix is frozen.
+        """Return the factors with which the participants rescale their stored updates while a LoRA matrix is frozen.
 
-        A client keeps its stored update for the frozen matrix (A or B), and must rescale it if the learning rate has
-        changed. `scale` (N,) holds each client's scale factor, or is None if nothing is rescaled.
+        Some LoRA methods freeze A or B in a round. A client then keeps its earlier update of that matrix, and must
+        rescale this update if the learning rate has changed. `scale` (N,) holds each client's factor. It is None if the
+        run does not rescale stored updates.
         """
         paused = self.count_frozen_parameters(cohort.round)
         return (
@@ -134,8 +135,8 @@ class LoraServer:
         ----------
         before, after : the state before and after the strategy's step.
         cohort : the clients that replied.
-        sums : the results of all requests.
-        update_coefficients : the coefficients of the rule's update.
+        sums : the sums of client updates, and the individual updates, that the nodes returned.
+        update_coefficients : the weight of each client's update in the aggregated update.
         rate : the server's learning rate.
         """
         after = self._restore_frozen_lora_factor(before, after, cohort.round)

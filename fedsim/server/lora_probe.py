@@ -63,14 +63,14 @@ class LoraWeightChangeDistances:
     def compute_sample_distances(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
         """Return the squared distances from which the bias and variance of sampled LoRA updates are estimated.
 
-        Distances are measured between the changes that updates cause in the layers' weights. The first result is from
-        the samples' mean change to the change under the ideal update `target`. The second is from that mean to each
-        sample's change.
+        Each update is represented by the change that it causes in the layers' weights. The first result, for the bias,
+        is the distance between the mean of the samples and `target`, the update under full participation. The second
+        result, for the variance, holds the distance between each sample and that mean.
         """
         mean = updates.mean(axis=0)
         deviations, others, scale = updates - mean, self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
         distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
-        for b, a, d_b, d_a, offset in self._iterate_bias_variance_terms(mean, deviations, target):
+        for b, a, d_b, d_a, offset in self._iterate_factors_and_bias_per_layer(mean, deviations, target):
             covariance = self.rate / len(updates) * sum_matrix_products(d_b, d_a)
             left, right = _factorize_weight_changes(b, a, d_b, d_a, self.rate)
             cross = (matmul_reproducibly(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
@@ -81,14 +81,16 @@ class LoraWeightChangeDistances:
     def compute_exact_bias_and_variance(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
     ) -> tuple[float, float]:
-        """Return the exact squared bias and variance of the weight change when clients take part independently.
+        """Return the exact squared bias and variance of the change that a LoRA update causes in the layers' weights.
 
-        The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
+        Client i takes part (X_i = 1) independently with probability `p[i]`, and then adds `contributions[i]` to the
+        update. So the update is mean + sum_i (X_i - p_i) contributions_i, where `mean` is its expectation. The bias is
+        measured from `target`, the update under full participation.
         """
         q, others, scale = p * (1 - p), self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
-        for b, a, u_b, u_a, offset in self._iterate_bias_variance_terms(mean, contributions, target):
+        for b, a, u_b, u_a, offset in self._iterate_factors_and_bias_per_layer(mean, contributions, target):
             covariance = self.rate * sum_matrix_products(q[:, None, None] * u_b, u_a)
             single = compute_squared_norms(
                 *_factorize_weight_changes(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None])
@@ -102,12 +104,17 @@ class LoraWeightChangeDistances:
             variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
         return bias, variance
 
-    def _iterate_bias_variance_terms(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
-        """Yield, for each LoRA layer, the matrices from which the bias and variance of its weight change are computed.
+    def _iterate_factors_and_bias_per_layer(
+        self, mean: Vector, rows: Vector, target: Vector
+    ) -> Iterator[tuple[Vector, ...]]:
+        """Yield, for each LoRA layer, the matrices that are needed to compute the bias and variance of a model update.
 
-        A LoRA update changes a layer's weights through the product B A. Each item holds: the factors B and A after the
-        mean update `mean` is applied; the updates of B and A in `rows`; and the weight change under `mean` minus that
-        under the ideal update `target`, without LoRA's scale.
+        A LoRA layer adds the product B A to its weights. `mean` is the expected update, `target` is the update under
+        full participation, and `rows` holds further updates, one per row. Each item holds, in this order:
+
+        - the factors B and A after the update `mean` is applied;
+        - the changes to B and to A in each of `rows`;
+        - the bias: the change in B A under `mean` minus the change under `target`, without LoRA's scale factor.
         """
         split = self.adapters.iterate_factor_updates
         layers = self.adapters.iterate_factors(self.params), split(mean), split(rows), split((target - mean)[None])
@@ -148,8 +155,9 @@ def _factorize_weight_changes(
 ) -> tuple[Vector, Vector]:
     """Return the changes that k LoRA updates cause in a layer's weights, each as a product of two low-rank matrices.
 
-    If update i changes the factors B and A by dB_i and dA_i, the weight change is B dA_i + dB_i (A + rate dA_i). The
-    results have the shapes (k, m, 2 r) and (k, 2 r, n), for a layer of shape (m, n) and rank r.
+    If update i changes the factors B and A by dB_i and dA_i, the weight change is B dA_i + dB_i (A + rate dA_i), where
+    `rate` is the server's learning rate. For a layer of shape (m, n) and LoRA rank r, the two results have the shapes
+    (k, m, 2 r) and (k, 2 r, n).
     """
     left = np.concatenate([np.broadcast_to(b, d_b.shape), d_b], axis=2)
     return left, np.concatenate([d_a, a + rate * d_a], axis=1)

@@ -29,7 +29,7 @@ TARGET_BLOCK_S = 0.5
 
 @dataclass(frozen=True)
 class PrecomputedRound:
-    """The result of a training round that a worker ran in advance, for the main process to replay.
+    """The result of a training round that a worker ran in advance, and that the main process aggregates later.
 
     It holds the nodes' replies in order, and the round's duration in seconds.
     """
@@ -39,7 +39,10 @@ class PrecomputedRound:
 
 
 def run_rounds_on_worker(node: Node, strategy: RuleStrategy, first: int, last: int) -> list[PrecomputedRound]:
-    """Run the rounds `first` to `last` on one worker, and return their replies for the main process to replay."""
+    """Run the training rounds `first` to `last` on one worker, without waiting for the server between them.
+
+    Return the replies of each round. The main process aggregates them afterward, as if they had just arrived.
+    """
     nodes, results = {node.index: node}, []
     for round in range(first, last + 1):
         start, replies = perf_counter(), []
@@ -130,4 +133,4 @@ class MultiRoundBackend(NodeGrid):
         return self._hosts.describe()
 
     def close(self) -> None:
-        """Leave the workers running. This object only wraps a back end, which its creator shuts down."""
+        """Leave the workers running. The code that started the wrapped training back end shuts it down."""

@@ -13,9 +13,10 @@ from fedsim.strategies.fedavg import FedAvg
 
 
 def build_server_noise(scenario: Scenario, population: Population) -> GaussianSumNoise | None:
-    """Return the scenario's Gaussian privacy noise, or None if it has none.
+    """Return the Gaussian noise that the server adds to the aggregated update for differential privacy, or None.
 
-    The standard deviation is `server_noise` times `clip_update` times the largest coefficient of a client.
+    The noise's standard deviation is the product of the noise multiplier (`strategy.server_noise`), the clipping norm
+    (`client.clip_update`) and the largest aggregation weight of any client.
     """
     rule, bound = scenario.strategy, scenario.client.clip_update
     if not isinstance(rule, FedAvg) or not rule.server_noise:
@@ -25,10 +26,11 @@ def build_server_noise(scenario: Scenario, population: Population) -> GaussianSu
 
 
 def compute_epsilon_metrics(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
-    """Return the privacy budget spent in `rounds` rounds as the metric `dp_epsilon`; empty without `dp_delta`.
+    """Return the differential privacy budget spent in `rounds` rounds, as the metric `dp_epsilon`.
 
-    Under Bernoulli and full participation, neighboring datasets differ by adding or removing one client. Under uniform
-    participation they differ by replacing one client, which doubles the sensitivity.
+    The result is empty if the scenario does not set `strategy.dp_delta`. Under Bernoulli and full participation,
+    neighboring datasets differ by adding or removing one client. Under uniform participation they differ by replacing
+    one client, which doubles the sensitivity.
     """
     rule = scenario.strategy
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:

@@ -61,17 +61,17 @@ OWN_STRATEGY_TAG = "this"
 
 
 def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
-    """Return the aggregation rules whose bias and variance the probe measures by default, keyed by their metric suffix.
+    """Return the aggregation rules whose bias and variance are measured by default, keyed by metric suffix.
 
-    These are all variants of the built-in rules that are linear in the clients' updates. `numbers` lists values for
-    numeric options. A rule with such an option appears once per value, not at its default. The asynchronous rules are
-    included only with `buffered`.
+    These are all variants of the built-in rules that are linear in the clients' updates. `numbers` maps a numeric
+    option, such as FedStale's `beta`, to the values to measure instead of its default. Each value gives one variant.
+    Rules for an asynchronous server are included only if `buffered` is true.
     """
     rules: dict[str, Rule] = {}
     for name, rule in get_catalog().items():
         if issubclass(rule, FedAvgVariant):  # It aggregates like fedavg, which is already in the family.
             continue
-        if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_option, fields(rule))):
+        if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_rule_option, fields(rule))):
             continue
         if rule.asynchronous and not buffered:
             continue
@@ -100,7 +100,7 @@ def select_probed_rules(
         if rule.needs_probabilities() and not has_probabilities:
             raise ScenarioError(
                 f"probe.family: {rule.name} needs the participation probabilities, which are unknown for this "
-                "participation process; remove it from the list"
+                "participation process; remove this strategy from `probe.family`"
             )
         selected[tag] = replace(rule, server_optimizer=None)
     return selected
@@ -117,7 +117,9 @@ def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
     tags: list[str] = []
     for rule in rules:
         values = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
-        defaults = (_get_option_default(option) for option in fields(rule) if option.init and option.name != "name")
+        defaults = (
+            _get_rule_option_default(option) for option in fields(rule) if option.init and option.name != "name"
+        )
         parts = (
             re.findall(r"[\w.+-]+", format_short_value(value))
             for value, default in zip(values, defaults, strict=True)
@@ -129,7 +131,7 @@ def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
     return tags
 
 
-def _get_option_default(option: Field[Any]) -> Any:
+def _get_rule_option_default(option: Field[Any]) -> Any:
     return option.default if option.default_factory is MISSING else option.default_factory()
 
 
@@ -145,7 +147,7 @@ def _build_rule_option_variants(name: str, rule: type[Any], numbers: Mapping[str
     return variants
 
 
-def _is_required_option(option: Field[Any]) -> bool:
+def _is_required_rule_option(option: Field[Any]) -> bool:
     return option.default is MISSING and option.default_factory is MISSING
 
 
@@ -170,9 +172,10 @@ class ProbeEstimate:
     factor_variance: float | None = None
 
     def with_lora_factor_estimate(self, factors: ProbeEstimate) -> ProbeEstimate:
-        """Return a copy of this bias and variance estimate that also holds the values for the LoRA factors B and A.
+        """Return a copy of an update's bias and variance estimate, with the values for the LoRA factors added.
 
-        The main values describe the product B A. The factors' exact values are used if they are available.
+        With LoRA, the main estimate describes the change in the product B A. The added values describe the change in
+        the factors B and A themselves. They are exact where possible, and otherwise Monte Carlo estimates.
         """
         if factors.bias2_exact is None:
             return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
@@ -234,13 +237,15 @@ class DistanceMeasure(Protocol):
     def compute_exact_bias_and_variance(
         self, mean: Vector, contributions: Vector, p: Vector, target: Vector
     ) -> tuple[float, float]:
-        """Return the exact squared bias and variance of an update under independent participation.
+        """Return the exact squared bias and variance of the server's update when clients take part independently.
 
-        The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
+        Client i takes part (X_i = 1) with probability `p[i]`, and then adds `contributions[i]` to the update. So the
+        update is mean + sum_i (X_i - p_i) contributions_i, where `mean` is its expectation. The bias is measured from
+        `target`, the update under full participation.
         """
 
 
-class _EuclideanDistances:
+class _EuclideanUpdateDistances:
     """Measures plain Euclidean distances between update vectors."""
 
     def compute_squared_norm(self, update: Vector) -> float:
@@ -256,7 +261,7 @@ class _EuclideanDistances:
         return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
 
 
-EUCLIDEAN: DistanceMeasure = _EuclideanDistances()
+EUCLIDEAN: DistanceMeasure = _EuclideanUpdateDistances()
 
 
 def estimate_bias_and_variance(
@@ -329,8 +334,8 @@ class ProbeResult:
 class BiasVarianceProbe:
     """Measures the bias and variance of the server's update, for the run's strategy and for other aggregation rules.
 
-    The compared rules never change the model, but their states advance in every round. The caller holds them, so
-    that it can save them in a checkpoint.
+    The other rules are measured only for comparison, and never change the model. Their states are still updated in
+    every round. The training loop holds these states, so that it can save them in a checkpoint.
     """
 
     def __init__(
@@ -373,18 +378,22 @@ class BiasVarianceProbe:
         )
 
     def initialize_compared_rules(self) -> dict[str, RuleState]:
-        """Return the initial states of the other aggregation rules that the probe compares with the run's strategy.
+        """Return the initial states of the other aggregation rules whose bias and variance are measured for comparison.
 
-        Only the rules' coefficients are needed, so the states are those of a model with no parameters.
+        These rules never update the model, and only supply aggregation weights. So their states are built for a model
+        with no parameters.
         """
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.compared_rules.items()}
 
     def advance_compared_rule_states(
         self, compared_states: Mapping[str, RuleState], cohort: Cohort
     ) -> dict[str, RuleState]:
-        """Advance the states of the other aggregation rules that the probe compares, given a round's participants."""
+        """Update the states of the aggregation rules that are measured for comparison, given a round's participants.
+
+        These rules do not train the model, but their bias and variance depend on which clients took part earlier.
+        """
         advanced = {}
-        for tag, rule in self._list_compared_rules_with_state(compared_states).items():
+        for tag, rule in self._list_rules_to_compare(compared_states).items():
             sums = {name: np.zeros(0) for name in rule.ask(compared_states[tag], cohort)}
             advanced[tag], _ = rule.step(compared_states[tag], cohort, sums)
         return advanced
@@ -443,8 +452,6 @@ class BiasVarianceProbe:
         This is ||mean_S (delta_i(x_s) - delta_i(x))||^2, where S is the set of updates in the server's buffer. Each
         client trains twice on the same batches: from the old global model x_s that it received, and from the current
         global model x.
-
-        Each client trains on the same batches from its version x_s and from the current model x.
         """
         assert state.in_flight is not None, "only a buffered server has delays"
         error, shared = np.zeros(self.projection.width), (buffer.round, state.rule, state.correction, self.projection)
@@ -477,7 +484,7 @@ class BiasVarianceProbe:
         estimates = {}
         for tag, rule, state in [
             (OWN_STRATEGY_TAG, self.rule, rule_state),
-            *((t, r, compared_states[t]) for t, r in self._list_compared_rules_with_state(compared_states).items()),
+            *((t, r, compared_states[t]) for t, r in self._list_rules_to_compare(compared_states).items()),
         ]:
             nonlinear_correction = self._get_nonlinear_drift_correction(correction) if tag == OWN_STRATEGY_TAG else None
             is_linear = rule.linear and nonlinear_correction is None
@@ -526,10 +533,11 @@ class BiasVarianceProbe:
     def _zero_frozen_lora_factor(self, update: Vector, round: int) -> Vector:
         return update if self.adapters is None else zero_frozen_lora_factor(self.adapters, update, round)
 
-    def _list_compared_rules_with_state(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
-        """Return the aggregation rules that the probe compares and that have a state in `compared_states`.
+    def _list_rules_to_compare(self, compared_states: Mapping[str, RuleState]) -> dict[str, Rule]:
+        """Return the other aggregation rules whose bias and variance can be compared with the run's strategy.
 
-        After resuming from an old release's checkpoint, rules that were added since then have no state.
+        A rule can be measured only if `compared_states` holds its state. A checkpoint of an old fedsim release has no
+        state for rules that were added later.
         """
         return {tag: rule for tag, rule in self.compared_rules.items() if tag in compared_states}
 
@@ -566,7 +574,8 @@ class BiasVarianceProbe:
     ) -> tuple[Vector, Vector]:
         """Return random projections of the clients' new and stored updates, to estimate bias and variance cheaply.
 
-        The workers train the clients and compute the projections. `clients` holds ascending ids; the default is all.
+        The workers train the clients and compute the projections. `clients` lists the ids of the clients to train, in
+        ascending order. By default, all clients train.
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         count, ids = len(clients), dict(group_by_node(clients, grid.num_nodes))

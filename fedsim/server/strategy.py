@@ -67,10 +67,10 @@ class RuleStrategy(ServerStrategy):
     measures_variance : whether to also request the unweighted sum of the updates, for the `update_variance` metric.
     stores_updates : whether clients store their updates. None leaves it to the rule. A probe needs them with any rule.
     learning_rates : the learning rate by round, if stored updates must be rescaled to the current learning rate.
-    layout : the model's tensors, which some server optimizers need, and its buffers. The buffers follow the parameters.
-        The rule does not see them; they are averaged over the participants with the objective weights.
+    layout : the positions of the model's tensors in the flat vector, which some server optimizers need. Buffers come
+        after the parameters. They bypass the rule, and are averaged over the participants with the objective weights.
     noise : the privacy noise that the server adds to the rule's sum.
-    client_ids : the run's ids of the population's clients, in ascending order, if the population is one cluster.
+    client_ids : in clustered FL, the ids of the clients in this strategy's cluster, in ascending order.
     server_lr_factor : a factor for the server's learning rate.
     adapters : the model's LoRA adapters, if it has any.
     trains_offline : whether absent clients train too, even if the rule does not ask for it.
@@ -166,7 +166,7 @@ class RuleStrategy(ServerStrategy):
         if self.state is None:
             self.initialize_state(arrays[records.PARAMS].numpy())
         tasks = self.build_node_training_tasks(server_round)
-        model, node_ids = self._build_model_record(arrays, tasks), sorted(grid.get_node_ids())
+        model, node_ids = self._build_global_model_array_record(arrays, tasks), sorted(grid.get_node_ids())
         return [
             Message(
                 records.encode_task(task, model),
@@ -177,7 +177,7 @@ class RuleStrategy(ServerStrategy):
             for node, task in tasks.items()
         ]
 
-    def _build_model_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+    def _build_global_model_array_record(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
         """Return the Flower `ArrayRecord` that every node receives in a round.
 
         It holds the global model, and any other arrays that the strategy sends to all clients.
@@ -282,7 +282,7 @@ class RuleStrategy(ServerStrategy):
         indices = np.searchsorted(self.client_ids, clients)  # From the run's ids to indices into this population.
         return Cohort(invited.round, indices, sum_statistics_exactly(reply.statistics for reply in replies))
 
-    def _add_server_terms_to_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+    def _add_server_terms_to_update_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Add the server's differential privacy noise, if any, to the weighted sums of client updates."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
@@ -321,10 +321,10 @@ class RuleStrategy(ServerStrategy):
             [reply.sums for reply in received], current.plan.requests, size, self.num_buffer_values
         )
         raw_sums, correction_sums = current.plan.split_rule_and_correction_sums(sums)
-        rule_sums = self._add_server_terms_to_sums(raw_sums, current.invited, received)
+        rule_sums = self._add_server_terms_to_update_sums(raw_sums, current.invited, received)
         rule_state, update = _run_checked_rule_step(self.rule, current.state.rule, cohort, rule_sums, size)
         state, update = self._apply_drift_correction(
-            _record_round_of_stored_updates(current.state, cohort), cohort, correction_sums, update
+            _record_when_updates_were_stored(current.state, cohort), cohort, correction_sums, update
         )
         update = update if self.lora is None else self.lora.zero_frozen_factor_update(update, server_round)
         averaged = replace(self._average_model_buffers(state, cohort, sums), rule=rule_state)
@@ -422,8 +422,9 @@ def _count_extra_traffic_bytes(
 ) -> tuple[int, int] | None:
     """Return the bytes that a client downloads and uploads in a round besides the model and its update.
 
-    An example is SCAFFOLD's control variates. Each vector has `size` float32 values. Clients do not upload the `paused`
-    values of a frozen LoRA matrix, so the upload count can be negative. Return None for a round without communication.
+    An example is SCAFFOLD's control variates. `size` is the number of the model's float32 parameters. `paused` is the
+    number of LoRA parameters that are frozen in this round. Clients do not upload those, so the extra upload can be
+    negative. Return None for a round without communication.
     """
     shared = len(order.shared.keys() - {OWN_MODEL_OFFSET})
     return (
@@ -436,22 +437,23 @@ def _count_extra_traffic_bytes(
 def _run_checked_rule_step(
     rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int
 ) -> tuple[RuleState, Vector | None]:
-    """Call a rule's `step`. Reject a custom rule that modifies its state in place or returns the wrong shape.
+    """Call an aggregation rule's `step`, and return the rule's new state and its update of the global model.
 
-    The old state must stay intact, because the coefficients and the probe read it again.
+    Raise PluginError if a custom rule returns an update of the wrong shape, or modifies its old state in place. fedsim
+    still needs the old state to compute the clients' aggregation weights and the update's bias and variance.
     """
     if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
-    before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
+    before, where = _compute_rule_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
     after, update = rule.step(state, cohort, copy_value_if_passed_to_plugin(rule, sums))
-    if _compute_state_checksums(state) != before:
+    if _compute_rule_state_checksums(state) != before:
         raise PluginError(f"{where} changed the state of the aggregation rule in place; return a new state instead")
     if update is not None and np.shape(update) != (size,):
         raise PluginError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
     return after, update
 
 
-def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
+def _compute_rule_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
     """Return a checksum of each array and number in an aggregation rule's state, to detect in-place changes.
 
     The checksums are keyed by name. The result is empty if NumPy cannot read the values.
@@ -465,7 +467,7 @@ def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
         return {}
 
 
-def _record_round_of_stored_updates(state: ServerState, cohort: Cohort) -> ServerState:
+def _record_when_updates_were_stored(state: ServerState, cohort: Cohort) -> ServerState:
     """Return the server's state with the current round recorded as the date of each participant's stored update.
 
     This is tracked only if stored updates are rescaled when the learning rate changes.

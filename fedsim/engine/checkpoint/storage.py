@@ -43,12 +43,12 @@ from fedsim.system.files import check_path, create_folder_atomically
 from fedsim.system.remote_folder import CheckpointURL, Digests, hash_files
 
 
-def _migrate_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_manifest_from_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
     """Convert a checkpoint manifest from format 1 to 2, by adding empty evaluation results if it has none."""
     return {"found": {}, **manifest}
 
 
-CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_migrate_format_1,))
+CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_upgrade_manifest_from_format_1,))
 FORMAT_VERSION = CHECKPOINT_FORMAT.version
 CHECKPOINT_FOLDER = "checkpoints"
 MANIFEST_FILE, STATE_FILE = "manifest.json", "state.npz"
@@ -114,7 +114,7 @@ class VerifiedCheckpoint:
         try:
             arrays = self.read_arrays()
             return restore_state(
-                template if OUTLINE in arrays else _drop_probe_rules_not_in_checkpoint(template, arrays),
+                template if OUTLINE in arrays else _adapt_state_to_old_checkpoint(template, arrays),
                 arrays,
                 modules,
             )
@@ -129,11 +129,12 @@ class VerifiedCheckpoint:
             ) from error
 
 
-def _drop_probe_rules_not_in_checkpoint(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Remove from the state `template` the probed aggregation rules that a checkpoint of release 0.1 did not save.
+def _adapt_state_to_old_checkpoint(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
+    """Adapt the placeholder state `template` so that a checkpoint of fedsim 0.1 can be loaded into it.
 
-    That release measured the bias and variance of fewer rules. Its checkpoints do not record the structure of their
-    state, so they load only into a template with exactly the saved rules.
+    A run's state includes the states of other aggregation rules, whose bias and variance are measured for comparison.
+    Release 0.1 compared fewer rules, and its checkpoints load only into a state with exactly the same rules. This
+    function therefore removes each rule that has no saved state in the checkpoint's `arrays`.
     """
     progress = getattr(template, "progress", None)
     if progress is None or not getattr(progress, "compared_rule_states", None):
@@ -173,7 +174,7 @@ def write_checkpoint(
     write_nodes : makes the workers save their clients' state into a folder. For a URL, it returns the files' hashes.
     run, round, scenario_hash, versions, latest_results : the metadata for the manifest.
     keep : the number of checkpoints to keep, including the new one.
-    on_step : is called with the name of each step before that step, for profiling and for fault tests.
+    on_step : a function that is called with the name of each stage of writing, for profiling and for fault tests.
 
     Raises
     ------
@@ -193,7 +194,7 @@ def write_checkpoint(
     base.mkdir(parents=True, exist_ok=True)
     on_step("checkpoint.open")
     with create_folder_atomically(final) as folder:
-        save_arrays(folder / STATE_FILE, _pack_state(state))
+        save_arrays(folder / STATE_FILE, _convert_run_state_to_arrays(state))
         on_step("checkpoint.nodes")
         write_nodes(folder)
         # The hashes are computed from the disk, so that they cover the hosts' files too.
@@ -208,7 +209,7 @@ def write_checkpoint(
         shutil.rmtree(old)
 
 
-def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
+def _convert_run_state_to_arrays(state: Any) -> Mapping[str, npt.NDArray[Any]]:
     """Convert the state of a run to named arrays. Raise PluginError if a plugin's state cannot be converted."""
     try:
         return pack_state(state)
@@ -235,7 +236,7 @@ def _write_remote_checkpoint(
     final.remove(MANIFEST_FILE)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
-        save_arrays(folder / STATE_FILE, _pack_state(state))
+        save_arrays(folder / STATE_FILE, _convert_run_state_to_arrays(state))
         on_step("checkpoint.nodes")
         files = final.upload(folder) | write_nodes(final)
         on_step("checkpoint.manifest")
@@ -289,7 +290,7 @@ def verify_checkpoint(location: Path | CheckpointURL, run: str | None, scenario_
         raise build_error("the checkpoint belongs to another scenario")
     if STATE_FILE not in manifest.files or format_checkpoint_folder_name(manifest.round) != path.name:
         raise build_error(
-            f"the checkpoint's manifest names another round than its folder, or has no entry for {STATE_FILE}"
+            f"the checkpoint is damaged: its manifest gives the wrong round, or has no entry for {STATE_FILE}"
         )
     for name, (digest, size) in manifest.files.items():
         if "/" in name or "\0" in name or len(name) > 255:  # A manifest must not name a file outside the folder.
@@ -311,9 +312,10 @@ def find_newest_checkpoint(
     warn: Callable[[str], None],
     before: int | None = None,
 ) -> VerifiedCheckpoint | None:
-    """Return the newest valid checkpoint, or None if there is none.
+    """Return a run's newest valid checkpoint, or None if the run has no checkpoint.
 
-    `warn` receives the reason for each rejected checkpoint. If `before` is given, only earlier rounds count.
+    The function `warn` is called with the reason for each rejected checkpoint. If the round number `before` is given,
+    only checkpoints of earlier rounds are considered.
 
     Raises
     ------

@@ -219,8 +219,8 @@ def _build_experiment_components(
     needs_probabilities = (strategy.rule or strategy).needs_probabilities()
     if needs_probabilities and population.probabilities is None:
         raise ScenarioError(
-            "strategy.probabilities: 'known' needs the participation probabilities p_i, but they are unknown here; "
-            "give a list of probabilities or 'estimated'"
+            "strategy.probabilities: 'known' needs the participation probabilities p_i, but they are unknown for this "
+            "participation process; give a list of probabilities or 'estimated'"
         )
     if needs_probabilities and population.probabilities is not None and not population.probabilities.all():
         never_available = np.flatnonzero(population.probabilities == 0)

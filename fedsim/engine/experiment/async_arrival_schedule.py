@@ -50,7 +50,10 @@ def build_arrival_schedule(
 
 
 def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
-    """Raise ScenarioError if the arriving updates cannot fill an asynchronous server's buffer `rounds` times."""
+    """Raise ScenarioError if too few client updates will arrive for an asynchronous server to make `rounds` steps.
+
+    The server makes one step each time its buffer of updates is full.
+    """
     if isinstance(schedule, SimulatedSchedule):
         probabilities = schedule.process.probabilities
         if probabilities is not None and not probabilities.any():
@@ -61,10 +64,10 @@ def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
 
 
 def is_arrival_schedule_synchronous(server: BufferedServer, process: ParticipationProcess) -> bool:
-    """Return whether an asynchronous server's arrival schedule is equivalent to synchronous training.
+    """Return whether the schedule on which updates reach an asynchronous server is equivalent to synchronous training.
 
-    This is the case if each step in `server.arrivals` receives exactly the clients that `process` samples for that
-    round, without staleness.
+    The schedule is the scenario's `server.arrivals`. It is equivalent if no update is stale, and if server step t
+    receives exactly the clients that the participation process `process` samples for round t.
     """
     return server.arrivals is not None and all(
         sorted(pairs) == [(client, version) for client in process.cohort(version + 1).tolist()]

@@ -87,11 +87,11 @@ class ClientEvaluation:
         ids, metric, trains = self.evaluator.clients, self.evaluator.metric, ~self.is_held_out
         last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
-        values = {"client": self._compute_value_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
+        values = {"client": self._compute_score_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
         if from_nodes is not None and self.has_personal_models:
             values["personal"] = from_nodes.personal
         elif self.evaluator.fine_tuning is not None:
-            values["personal"] = self._compute_value_per_client(
+            values["personal"] = self._compute_score_per_client(
                 models, partial(ClientEvaluator.evaluate_fine_tuned, round=round, run=run)
             )
         if from_nodes is not None and self.evaluates_last_trained:
@@ -104,7 +104,7 @@ class ClientEvaluation:
         }
         absence = np.where(last > 0, round - last, np.nan)
         scores = ClientScores(metric.name, ids, values, counted, absence, self.probabilities)
-        metrics = self._summarize_scores(
+        metrics = self._summarize_client_scores(
             scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.is_held_out}
         )
         for number, (_, members) in enumerate(models):
@@ -112,7 +112,7 @@ class ClientEvaluation:
                 metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
         return metrics, scores
 
-    def _summarize_scores(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
+    def _summarize_client_scores(self, scores: ClientScores, groups: Mapping[str, Mask]) -> dict[str, float]:
         """Summarize the clients' individual evaluation scores as named metrics, such as their mean and quantiles.
 
         A group of clients, such as the held-out ones, gets no metrics if it is empty.
@@ -131,12 +131,12 @@ class ClientEvaluation:
             ):
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
-        return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._client_groups_with_own_metrics}
+        return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._separately_reported_client_groups}
 
-    def _compute_value_per_client(
+    def _compute_score_per_client(
         self, models: ServerModels, evaluate: Callable[[ClientEvaluator, Parameters], Vector]
     ) -> Vector:
-        """Compute one value, such as a score, for each evaluated client, with the server model that this client uses.
+        """Compute a score, such as accuracy, for each evaluated client, with the server model that this client uses.
 
         In clustered FL, that is the model of the client's cluster.
         """
@@ -157,17 +157,17 @@ class ClientEvaluation:
         return ("client", *["personal"] * personal, *["last_seen"] * self.evaluates_last_trained)
 
     @property
-    def _client_groups_with_own_metrics(self) -> tuple[str, ...]:
+    def _separately_reported_client_groups(self) -> tuple[str, ...]:
         return (*["never_seen"] * (len(self._evaluated_model_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
 
     @property
     def metric_names(self) -> tuple[str, ...]:
         """The names of the metrics that evaluating on each client's own data adds to a run.
 
-        Metrics whose names end in a variable suffix are not listed.
+        The list has only fixed names. It leaves out metrics whose names end in a suffix that varies between runs.
         """
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
-        names = [f"num_{key}" for key in self._client_groups_with_own_metrics]
+        names = [f"num_{key}" for key in self._separately_reported_client_groups]
         for kind in self._evaluated_model_kinds:
             groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
             names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]
@@ -182,8 +182,8 @@ def evaluate_models(
 ) -> dict[str, float]:
     """Evaluate the server's models on the test set, and return the metrics by name.
 
-    With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients. `run`
-    distributes the evaluation to the workers. By default, this process evaluates.
+    In clustered FL, each cluster's model is reported separately (`cluster_loss.0`), and `test_loss` is the mean over
+    the clients. `run` is a function that distributes the evaluation to the workers. Without it, this process evaluates.
     """
     if models[0][1] is None:
         metrics = convert_to_reported_metric_names(evaluator.evaluate(models[0][0], run))

@@ -84,7 +84,7 @@ class Experiment:
     population : the clients' sizes, objective weights and participation probabilities.
     clock : simulates how long the clients' devices take. None if the scenario has no `devices`.
     inputs : the input files with their hashes.
-    recorded_scalars : the scalars that the clients sent in an earlier run, if this run replays that run.
+    recorded_scalars : the numbers that zeroth-order clients uploaded in an earlier run, if this run replays it.
 
     Examples
     --------
@@ -119,12 +119,12 @@ class Experiment:
         return state, (rule or strategy).build_diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def list_features_and_metric_names(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return the facts that determine which metrics a run will report, so that they can be listed before training.
+        """Return the information that is needed to list a run's metrics before the run trains.
 
         Returns
         -------
-        The features that the run uses, such as "privacy" or "lora", and the names of the metrics that its strategy, its
-        task and its per-client evaluation add.
+        The features that the run uses, such as "privacy" or "lora", and a collection of metric names. These are the
+        metrics that the strategy, the learning task and the per-client evaluation add.
         """
         scenario, (state, diagnostics) = self.scenario, self.compute_initial_rule_metrics()
         mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
@@ -277,9 +277,10 @@ class Experiment:
 
     @cached_property
     def trainer(self) -> Trainer:
-        """The object that implements local training, as built in the main process.
+        """The object that implements the clients' local training.
 
-        There it supplies the shapes of the model's parameters, the initial model and estimates of the training cost.
+        The main process uses it only to get the initial model, the shapes of the parameters and the estimated training
+        cost.
         """
         reproducible_numerics.set_reproducible_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
@@ -421,7 +422,10 @@ class Experiment:
 
     @cached_property
     def device(self) -> str:
-        """The device on which workers on this machine train: `cpu` or `cuda`. For a cluster, see `NodeGrid.device`."""
+        """The device on which workers on this machine train: `cpu` or `cuda`.
+
+        The workers of a Ray cluster may use another device, which `NodeGrid.device` gives.
+        """
         device = get_requested_device(self.scenario.engine)
         if device == "auto":
             return "cuda" if gpu.list_visible_gpus() else "cpu"

@@ -15,18 +15,20 @@ from fedsim.strategies.lr_rescaling import Rates, compute_rescaling_factors
 def predict_effective_weights(
     rule: Rule, population: Population, cohorts: Iterable[Cohort], rates: Rates | None = None
 ) -> Vector | None:
-    """Predict each client's share of the total aggregation weight of a run, which is its `effective_weight` metric.
+    """Predict, without training, the share that each client will contribute to all model updates of a run.
+
+    This share is the client's `effective_weight` metric.
 
     Parameters
     ----------
     rule : the aggregation rule.
-    population : all clients.
-    cohorts : the clients whose updates each server step aggregates.
-    rates : the learning rate by step, if stored updates are rescaled to the current one.
+    population : the N clients, with their objective weights and participation probabilities.
+    cohorts : for each server step, the clients whose updates are aggregated.
+    rates : the learning rate of each step. It is needed only if stored updates are rescaled when that rate changes.
 
     Returns
     -------
-    The shares (N,), or None if the rule's coefficients depend on the values of the updates.
+    The shares (N,), or None if the rule's aggregation weights depend on the values of the updates.
     """
     correction = rule.get_correction()
     if not rule.linear or (correction is not None and not correction.linear):

@@ -38,12 +38,15 @@ class HostEvaluation:
         if len(self._nodes) == 1 or not self._is_evaluation_worth_splitting:
             return False
         # With h hosts, sharing takes (training + evaluation) / h, and the background takes at least `evaluation`.
-        return not can_overlap or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
+        return (
+            not can_overlap
+            or self._forward_passes_per_evaluation * (len(self._nodes) - 1) > self._training_cost_between_evaluations
+        )
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
-        """Evaluate a model on the workers, which share the `count` chunks of evaluation data between them.
+        """Evaluate a model on the workers, and return the result for each chunk of the evaluation data, in order.
 
-        Return the result of each chunk, in order.
+        The data is split into `count` chunks, and each worker evaluates some of them.
         """
         parts = self._evaluate_on_nodes(self._nodes[:count], job, count)
         if len(parts) > 1 and not all(part.is_independent for part in parts):
@@ -60,10 +63,12 @@ class HostEvaluation:
 
     @cached_property
     def _is_evaluation_worth_splitting(self) -> bool:
-        return self._evaluation_cost * self._experiment.trainer.flops_per_example >= MIN_FLOPS_TO_DISTRIBUTE
+        return (
+            self._forward_passes_per_evaluation * self._experiment.trainer.flops_per_example >= MIN_FLOPS_TO_DISTRIBUTE
+        )
 
     @cached_property
-    def _evaluation_cost(self) -> float:
+    def _forward_passes_per_evaluation(self) -> float:
         """The compute cost of evaluating the model once, counted in single-example forward passes."""
         data, per_client = self._experiment.data, self._experiment.client_evaluation
         cost = 0.0 if data.test is None else float(len(data.test))
@@ -76,7 +81,7 @@ class HostEvaluation:
         return cost + 2 * per_client.evaluator.num_examples + fine_tuning
 
     @cached_property
-    def _training_cost(self) -> float:
+    def _training_cost_between_evaluations(self) -> float:
         """The expected compute cost of training between two evaluations, counted in single-example forward passes."""
         examples = sum(self._experiment.estimate_node_training_costs().values())
         return TRAINING_TO_FORWARD_RATIO * examples * self._experiment.scenario.evaluate.every

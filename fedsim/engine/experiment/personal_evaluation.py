@@ -61,8 +61,8 @@ class PersonalEvaluation:
     def explain_missing_private_parameters(self) -> str | None:
         """Return a note for the user that the global model is evaluated without the clients' private parameters.
 
-        Return None if there are no private parameters. If the run evaluates only the global model, log
-        a warning instead and return None.
+        In personalized FL, private parameters stay on the clients. Return None if the model has no such parameters. If
+        the run does not also evaluate the clients' personal models, log the note as a warning and return None.
         """
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:

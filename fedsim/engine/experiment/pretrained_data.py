@@ -34,15 +34,17 @@ def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
     """
     config = load_config(model)
     if model.head == "image_classification":
-        return data if data.input_fields is not None else _prepare_images(data, getattr(config, "num_channels", 3))
+        return (
+            data if data.input_fields is not None else _prepare_image_dataset(data, getattr(config, "num_channels", 3))
+        )
     if isinstance(data, TextTable):
-        data = _tokenize(model, data, find_pad_id(config))
+        data = _tokenize_text_dataset(model, data, find_pad_id(config))
     text_config = config.get_text_config()
     _check_token_ids(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
     return _prepare_next_token_targets(data, text_config.vocab_size) if model.head == "causal_lm" else data
 
 
-def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
+def _tokenize_text_dataset(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
     encoder = TextEncoder(model, data.max_length)
     if "text" not in data.texts:
         tokens = encoder.encode_prompt_response_pairs(data.texts["prompt"], data.texts["response"])
@@ -102,15 +104,17 @@ def _prepare_next_token_targets(data: Partitioned, vocabulary: int) -> Partition
     labels = data.y[: len(ids)]
     if not ((labels == ids) | (labels == IGNORE_INDEX)).all():
         return replace(data, num_classes=vocabulary)
-    test = None if data.test is None else Examples(data.test.x, _shift_labels_left(data.test.y))
-    return replace(data, y=_shift_labels_left(data.y), test=test, num_classes=vocabulary, has_masked_targets=True)
+    test = None if data.test is None else Examples(data.test.x, _shift_labels_to_next_token(data.test.y))
+    return replace(
+        data, y=_shift_labels_to_next_token(data.y), test=test, num_classes=vocabulary, has_masked_targets=True
+    )
 
 
-def _shift_labels_left(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
+def _shift_labels_to_next_token(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
     return np.pad(labels[:, 1:], ((0, 0), (0, 1)), constant_values=IGNORE_INDEX)
 
 
-def _prepare_images(data: Partitioned, channels: int) -> Partitioned:
+def _prepare_image_dataset(data: Partitioned, channels: int) -> Partitioned:
     """Return an image dataset with pixel values in [0, 1], as a Hugging Face model's image processor expects.
 
     The processor's normalization replaces the dataset's own.

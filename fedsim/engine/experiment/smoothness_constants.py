@@ -49,11 +49,11 @@ def _compute_logistic_smoothness(x: Any) -> float:
 def compute_ef21w_client_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
-    """Return each client's scale factor for EF21-W, the variant of error feedback that weights clients by smoothness.
+    """Return the factor that multiplies each client's compressed update under EF21-W, a variant of error feedback.
 
-    The factor multiplies the client's compressed update. It is the client's objective weight divided by its share of
-    the sum of all smoothness constants. `given` lists these constants, or is "smoothness" to compute them from the
-    data. Return None if the scenario does not set `uplink.weights`.
+    EF21-W weights client i by its smoothness constant L_i. The factor is a_i / (L_i / sum_j L_j), where a_i is the
+    client's weight in the objective. `given` is the scenario's `uplink.weights`: a list of the L_i, or "smoothness" to
+    compute them from the data. Return None if the scenario does not set `uplink.weights`.
     """
     if given is None:
         return None

@@ -75,7 +75,10 @@ def compute_update_length(scenario: Scenario, size: int) -> int:
 
 
 def count_upload_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
-    """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
+    """Return the bytes that one client uploads in a round, after compression.
+
+    `size` is the number of trainable parameters. `nbytes` is the size in bytes of the model, including its buffers.
+    """
     num_values, codec = compute_update_length(scenario, size), scenario.uplink or NoCompression()
     return (
         (codec.count_bytes(num_values) if num_values else 0) + nbytes - VALUE_BYTES * size

@@ -28,8 +28,8 @@ from fedsim.strategies.peers.mixing import SparseMixingMatrix, compute_spectral_
 class GossipProgress:
     """The state of a decentralized (gossip) run after a round. The workers save the clients' models separately.
 
-    `window` holds the mixing matrices of the latest rounds, from which the spectral gap metric is computed. It starts
-    with empty rows.
+    `window` holds the mixing matrices of the latest rounds, from which the spectral gap metric is computed. Before the
+    first round, it holds placeholder matrices with empty rows.
     """
 
     round: int

@@ -54,10 +54,10 @@ def compute_gossip_metrics(
 def _compute_per_tensor_metrics(
     outcome: GossipRoundResult, tensors: ParameterTensorSlices, clients: int
 ) -> dict[str, float]:
-    """Return, for each tensor of the model, a gossip round's metrics on the variance correction of its weights.
+    """Return, for each tensor of the model, metrics on how a gossip round rescaled the tensor's values.
 
-    Averaging models shrinks the variance of their weights, and the correction scales it back. The metrics are means
-    over the clients, and also include the largest correction factor.
+    Averaging models shrinks the variance of their weights. Variance-corrected gossip multiplies the weights by a factor
+    to restore it. The metrics are means over the clients, and also include the largest such factor.
     """
     replies = (*outcome.train_replies, *outcome.merge_replies)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merge_replies)}

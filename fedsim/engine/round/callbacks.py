@@ -19,8 +19,9 @@ Callback = Callable[..., Any]
 class Callbacks:
     """Calls the user's callbacks with the metrics of each round, and records whether one asked to stop the run.
 
-    Each callback receives a copy of the round's metrics and of the latest evaluation, whose round is under the key
-    `evaluated`. A round with an evaluation is reported after its checkpoint has been saved.
+    Each callback receives one dict with the metrics of the round and those of the latest evaluation. The key
+    `evaluated` gives the round of that evaluation. If the model is evaluated in a round, the callbacks are called after
+    that round's checkpoint has been saved.
     """
 
     functions: Sequence[Callback] = ()
@@ -57,7 +58,10 @@ class Callbacks:
             self.enqueue_metrics(round, {})
 
     def dispatch_deferring_errors(self) -> None:
-        """Call the user's callbacks now. If one fails, store its error, so that the next `dispatch` raises it."""
+        """Call the user's callback functions with the queued round metrics, and postpone any error.
+
+        If a callback fails, its error is stored, and the next call of `dispatch` raises it.
+        """
         try:
             self.dispatch()
         except FedsimError as error:

@@ -154,10 +154,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return 0 if self._progress is None else self._progress.round
 
     def train(self, rounds: int, until: int | None = None) -> Suspendable[None]:
-        """Run rounds until `rounds` are done or a stop condition holds.
+        """Run the training rounds up to round number `rounds`, or until early stopping or a callback ends the run.
 
-        This is a generator. It yields in each round while the clients train, and the caller sends it their replies. If
-        `until` is given, training pauses after that round, although the run has `rounds` rounds.
+        This is a generator. It yields in each round while the clients train, and the caller sends it their replies.
+        `until` is an earlier round after which to pause, without changing the planned length of the run.
         """
         end = rounds if until is None else until
         if self.progress.round == 0:  # A resumed run has already reported round 0.
@@ -206,7 +206,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         self.restore_strategy_state(state.progress)
 
     def _determine_run_status(self, rounds: int) -> str:
-        """Return whether the run has "diverged", "stopped" early, or neither ("completed"), and store the reason."""
+        """Return the run's status: "diverged", "stopped" (early), or otherwise "completed". Record any stop reason."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
             hint = format_plugin_location(scenario.strategy)
@@ -309,7 +309,10 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return round % scenario.evaluate.every == 0 or any(round == check_round for check_round, _ in thresholds)
 
     def add_models_to_metric_input(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
-        """Add the current models to `round`, the object that user-defined metric functions receive, and return it."""
+        """Give user-defined metric functions access to the current models.
+
+        These functions receive the object `round`. This method adds the models to that object and returns it.
+        """
         return round
 
     def compute_custom_metrics(self, round: Round) -> dict[str, float]:

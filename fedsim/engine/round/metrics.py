@@ -180,7 +180,7 @@ class RunTotals:
     effective_weights : (N,) the sum of the coefficients with which each client's updates entered the global model,
         whether fresh, stored or part of a running mean. It shows which objective the run really optimized.
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
-    weights : the sums of a rule that estimates inverse participation probabilities, otherwise None.
+    weights : the running sums of the estimated client weights 1/p_i, if the strategy estimates them; otherwise None.
     unfetched_base_rank : (N,) the total rank of the changes to the LoRA base weights that each client has yet to
         download, or None.
     staleness : with an asynchronous server, the number of aggregated updates with staleness 0, 1, 2 and so on.
@@ -198,7 +198,8 @@ class RunTotals:
     def create_initial(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
         """Return a run's cumulative statistics, such as traffic and client weights, as they are before round 1.
 
-        `diagnostics` holds the aggregation rule's metrics, which show whether the rule estimates client weights.
+        `diagnostics` holds the metrics that the aggregation rule reports. If they include estimated client weights, as
+        FedAU's do, these weights are accumulated too.
         """
         zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
         return RunTotals(
@@ -288,11 +289,14 @@ def compute_round_traffic_bytes(
     adapters: AdapterLayout | None = None,
     unfetched_base_rank: Ids | None = None,
 ) -> dict[str, float]:
-    """Return the bytes that a round sends down (the model to each invited client) and up (the participants' updates).
+    """Return the bytes that the clients download (`bytes_down`) and upload (`bytes_up`) in a round.
 
-    A drift correction's extra vectors are included. Compressed uploads are counted by the nodes that encode them. A
-    round of only local training has no traffic. With LoRA `adapters`, invited clients also download the changes to the
-    base weights since their last round. `unfetched_base_rank` (N,) gives the rank of those changes.
+    Each invited client downloads the model, and each participant uploads its update. Extra vectors, such as SCAFFOLD's
+    control variates, are included. Compressed uploads count with the size that the nodes report. A round without
+    communication has no traffic.
+
+    With LoRA `adapters`, an invited client also downloads the server's low-rank changes to the base weights since its
+    last round. `unfetched_base_rank` (N,) gives the total rank of these changes for each client.
     """
     if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}

@@ -29,11 +29,10 @@ Suspendable = Generator[PendingRound, "CollectedReplies", T]
 
 
 def drive_run_to_completion(run: Suspendable[T]) -> T:
-    """Drive one training run to its end, and return the run's result.
+    """Execute a training run that is written as a generator, and return the run's result.
 
-    The run is a generator that pauses in each round. This function collects the clients' replies and sends them in.
-
-    An error while collecting replies is raised inside the generator, so that the run can save its state.
+    The generator pauses in each round. This function then collects the clients' replies and sends them to the
+    generator. If collecting fails, the error is raised inside the generator, so that the run can save its state.
     """
     try:
         pending = next(run)

@@ -68,7 +68,10 @@ def find_damaged_files(folder: Path) -> list[str]:
 
 
 def are_checksums_current(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether summary.json has up-to-date checksums. They are outdated if a resumed run was killed."""
+    """Return whether the file checksums in a run's summary.json describe the run's latest attempt.
+
+    They are outdated if the run was resumed and then killed before it could write a new summary.
+    """
     # Release 0.1 wrote neither a backup nor the key "folder", so only its lock file shows that it was killed.
     killed = (folder / BACKUP_FOLDER).exists() or ("folder" not in summary and (folder / LOCK_FILE).exists())
     return CHECKSUMS_KEY in summary and not killed

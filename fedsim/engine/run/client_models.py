@@ -44,8 +44,8 @@ def write_client_models(
 ) -> None:
     """Fetch the clients' personalized tensors from the workers, and write them to clients.npy in the run folder.
 
-    Without such tensors, nothing is written. `models` are the server's models, each with the ids of its
-    clients; None stands for all clients.
+    Nothing is written if the clients have no such tensors. `models` lists the server's models, each with the ids of the
+    clients that use it. The ids are None if all clients use the same model.
     """
     names = trainer.personal_tensor_names
     if not names:

@@ -61,7 +61,7 @@ def parse_participation(participation: str, num_nodes: int, seed: int) -> tuple[
 
 
 @dataclass
-class _AppRecorder:
+class _FlowerAppMetricsWriter:
     """Writes the metrics of a running Flower app to rounds.csv and to the database, round by round."""
 
     run: str
@@ -164,14 +164,14 @@ def run_and_record_flower_app(
     hash = sha256(json.dumps(identity, sort_keys=True, default=str).encode()).hexdigest()
     folder = create_run_folder(out, f"{slugify(app.folder.name)}-{hash[:8]}", overwrite=overwrite)
     try:
-        return folder.path, _run_and_record(
+        return folder.path, _run_flower_app_and_save_metrics(
             app, num_nodes, process, folder, hash, settings, hosts=hosts, address=address
         )
     finally:
         folder.release()
 
 
-def _run_and_record(
+def _run_flower_app_and_save_metrics(
     app: FlowerApp,
     num_nodes: int,
     process: ParticipationProcess,
@@ -211,7 +211,7 @@ def _run_and_record(
     status, seconds = "failed", 0.0
     error: BaseException | None = None
     with RoundsCsv(folder.path / ROUNDS_FILE, list_csv_columns(CSV_COLUMNS)) as csv:
-        app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
+        app_recorder = _FlowerAppMetricsWriter(run, csv, recorder, ScheduleHash(num_nodes))
         app_participation = AppParticipation(process, app_recorder.record_round)
         try:
             seconds = run_app(

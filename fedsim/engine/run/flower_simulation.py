@@ -42,7 +42,10 @@ class FlowerSimulation:
 def open_flower_grid(
     experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
 ) -> Iterator[FlowerGrid]:
-    """Yield a back end that trains clients through Flower. Without an existing `Grid` (`link`), start a simulation."""
+    """Yield a back end that trains clients through Flower.
+
+    `link` is the `Grid` that connects a running Flower app to its nodes. If it is None, a Flower simulation is started.
+    """
     num_nodes, stateful = experiment.num_nodes, experiment.has_client_state
     training = experiment.trainer.describe()
     if link is not None:
@@ -102,7 +105,7 @@ def open_flower_simulation(
         thread = threading.Thread(target=simulate, name="flower-simulation", daemon=True)
         thread.start()
         try:
-            yield FlowerSimulation(_wait_for_grid(grid_queue, thread, errors), thread, errors)
+            yield FlowerSimulation(_wait_for_flower_grid(grid_queue, thread, errors), thread, errors)
         finally:
             with (
                 get_stop_signals().defer_signals(),
@@ -112,7 +115,7 @@ def open_flower_simulation(
                 thread.join()
 
 
-def _wait_for_grid(grid_queue: Queue[Grid], thread: threading.Thread, errors: list[BaseException]) -> Grid:
+def _wait_for_flower_grid(grid_queue: Queue[Grid], thread: threading.Thread, errors: list[BaseException]) -> Grid:
     for _ in range(round(START_TIMEOUT_S / 0.1)):
         try:
             return grid_queue.get(timeout=0.1)

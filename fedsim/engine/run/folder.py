@@ -157,11 +157,11 @@ def wait_for_folder_locks(locks: Iterable[Path], patience_s: float) -> None:
     """
     deadline = time.monotonic() + patience_s
     for path in locks:
-        while _is_locked(path) and time.monotonic() < deadline:
+        while _is_run_folder_locked(path) and time.monotonic() < deadline:
             time.sleep(0.05)
 
 
-def _is_locked(path: Path) -> bool:
+def _is_run_folder_locked(path: Path) -> bool:
     try:
         with path.open("r+b") as file:
             lock_file(file.fileno())
@@ -176,10 +176,11 @@ def hash_params(params: Parameters) -> str:
 
 
 def create_run_folder(out: str | Path | None, default: str, *, overwrite: bool = False) -> RunFolder:
-    """Create and lock the folder of a new run.
+    """Create and lock the folder for the results of a new run.
 
-    Without `out`, the folder is `runs/<default>`, with a suffix -2, -3, ... if that exists. A given folder must be
-    empty, unless `overwrite` is set and the folder holds a run.
+    `out` is the folder that the user chose. It must be empty, unless it holds a run and `overwrite` is set. Without
+    `out`, the folder is created in `runs/` with the name `default`, and with a suffix -2, -3, ... if that name is
+    taken.
     """
     if out is None:
         with reporting_disk_errors(Path("runs")):
@@ -228,7 +229,7 @@ def _remove_path(path: Path) -> None:
 class PreviousRun:
     """A run that was started earlier, as read from its folder in order to resume or verify it.
 
-    `planned_rounds` is its number of rounds before the user added any.
+    `planned_rounds` is the number of rounds that the run was set to have before the user extended it.
     """
 
     run_id: str
@@ -260,10 +261,10 @@ class PreviousRun:
         return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
     def find_round_to_repeat(self, longer: Scenario) -> int | None:
-        """Return the round that must run again when a finished run is extended, or None if there is none.
+        """Return the round that must run again when the user adds rounds to a finished run, or None if there is none.
 
-        The final round is always evaluated. If the longer run would not evaluate that round, it is repeated without
-        the evaluation, so that the results equal those of a run that was longer from the start.
+        A run always evaluates the model in its final round, even if no evaluation is scheduled there. Such a round is
+        repeated without the evaluation. The results then equal those of a run that was longer from the start.
         """
         was_last = longer.rounds > self.planned_rounds and self.planned_rounds % longer.evaluate.every
         return self.planned_rounds if was_last else None
@@ -275,7 +276,7 @@ def build_input_file_entry(file: HashedInputFile) -> dict[str, Any]:
     return {"key": ".".join(file.key), **role, "path": file.path, "sha256": file.sha256}
 
 
-def _migrate_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
     """Upgrade the content of a run's metadata file (.run.json) from format 1 to format 2.
 
     Format 1 is that of release 0.1, which recorded neither the input files nor the scenario's hash.
@@ -283,7 +284,7 @@ def _migrate_format_1(metadata: dict[str, Any]) -> dict[str, Any]:
     return {"inputs": None, "scenario_hash": None, **metadata, "first_format": 1}
 
 
-RUN_FORMAT = VersionedFormat("run folder", (_migrate_format_1,))
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1,))
 METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
@@ -308,8 +309,8 @@ def write_run_metadata(
 ) -> None:
     """Write a run's metadata file (.run.json), which holds its scenario, its location and its input files' hashes.
 
-    `fedsim resume` reads this file. `home` is the final location of the folder, if the run is on another machine.
-    `kernel` names the implementation of local training that the run uses on a CPU.
+    `fedsim resume` reads this file. If the run executes on another machine, `home` is the path to which its folder will
+    be copied. `kernel` names the implementation of local training that the run uses on a CPU.
     """
     first_format = RUN_FORMAT.version
     with suppress(*METADATA_ERRORS):
@@ -394,7 +395,7 @@ class RunMetadata:
         return replace(scenario, memory=replace(scenario.memory, of="update"))
 
     def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
-        """Raise InputsChangedError if the content of an input file differs from the recorded hash."""
+        """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began."""
         lines = describe_input_changes(self.inputs or (), now)
         if lines:
             text = "it changed since the run began; restore it, or start a new run with `fedsim run`"

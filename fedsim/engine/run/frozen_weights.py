@@ -30,10 +30,9 @@ def check_frozen_weights(
 ) -> list[str]:
     """Check that a model's frozen (untrained) weights have not changed since a run began, and return any warnings.
 
-    `before` is the hash of these weights that the run recorded.
-
-    Weights that a module computes may round differently with other software or on another processor. In that case a
-    different hash proves nothing, and only causes a warning.
+    `before` is the hash of these weights that the run recorded. A model may compute its frozen weights when it is
+    built, and other software or another processor may round them differently. So if the software or the processor has
+    changed, a different hash causes only a warning.
 
     Raises
     ------

@@ -55,15 +55,17 @@ def open_training_backend(
     flower: FlowerGrid | None = None,
     fork_server: ForkServer | None = None,
 ) -> Iterator[NodeGrid]:
-    """Open the back end that the scenario selects, and close it when the `with` block ends.
+    """Start the workers that train the clients (the back end), and shut them down when the `with` block ends.
+
+    The scenario's `engine` selects the back end: this process, worker processes, Ray or Flower.
 
     Parameters
     ----------
     folder : the run folder.
     ray : an open Ray session to use, which stays open. Without one, a Ray back end starts its own.
-    notice : reports long waits and lost hosts.
-    flower : the grid of the Flower app that contains this run.
-    fork_server : a fork server for host processes that is already running.
+    notice : a function that tells the user about long waits and failed workers.
+    flower : Flower's connection to the nodes (its `Grid`), if this run executes inside a Flower app.
+    fork_server : a running helper process that starts worker processes quickly by forking.
     """
     require_cuda_if_requested(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_notice)

@@ -23,9 +23,10 @@ def copy_plugin_sources(folder: RunFolder, scenario: Scenario) -> None:
 
 
 def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Path | None = None) -> None:
-    """Write the traceback of a plugin's error to error.log, and add that path to the error's message.
+    """Write the traceback of a plugin's error to error.log in the run folder, and add that path to the error's message.
 
-    `destination` is the folder's final location, if the run is on another machine.
+    If the run executes on another machine, `destination` is the path to which its folder will be copied. The message
+    then names that path.
     """
     if error.details and folder.holds_lock():
         atomic_write(folder.get_path(ERROR_LOG), error.details.encode("utf-8", "replace"))

@@ -75,9 +75,9 @@ class PreviousResult:
         return int(RunMetadata.read(self.backup_folder).scenario["rounds"])
 
     def has_more_progress_than(self, rounds: int, status: str) -> bool:
-        """Return whether the backed-up results cover more of the run than the resumed attempt that just ended.
+        """Return whether a run had completed more rounds before it was resumed than at the end of the resumed attempt.
 
-        With equal numbers of rounds, a finished run counts as further than an unfinished one.
+        If so, the earlier results should be kept. With equal numbers of rounds, a finished run beats an unfinished one.
         """
         return (rounds, status in FINISHED_STATUSES) < (
             self.completed_rounds,
@@ -85,9 +85,9 @@ class PreviousResult:
         )
 
     def restore(self, folder: Path) -> dict[str, Any]:
-        """Copy the backed-up results into the run folder, and return their summary.
+        """Put a run's earlier results back into its folder after a resumed attempt got less far. Return their summary.
 
-        Newer checkpoints stay, and their checksums are added to the summary.
+        Checkpoints that the resumed attempt wrote are kept, and their checksums are added to the summary.
         """
         for name in BACKED_UP_FILES:
             if (self.backup_folder / name).is_file():

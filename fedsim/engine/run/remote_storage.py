@@ -107,8 +107,8 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
         for name, content in (files | {METADATA_FILE: json.dumps(metadata, indent=1).encode()}).items():
             (staging / name).write_bytes(content)
         if any(_hash_file_if_readable(path) != digest for path, digest in index["files"].items()):
-            _download_inputs(run.parent / INPUTS_FOLDER, index["files"], staging / INPUTS_FOLDER)
-            _relocate_path_into_folder(staging / INPUTS_FOLDER, metadata["scenario"]["folder"]).mkdir(
+            _download_input_files(run.parent / INPUTS_FOLDER, index["files"], staging / INPUTS_FOLDER)
+            _build_download_path(staging / INPUTS_FOLDER, metadata["scenario"]["folder"]).mkdir(
                 parents=True, exist_ok=True
             )
             overrides += _build_input_path_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
@@ -159,10 +159,10 @@ def _read_newest_run_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[st
     )
 
 
-def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
+def _download_input_files(inputs_url: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
     """Download a run's input files into the folder `root`. For example, /data/a.csv is saved as root/data/a.csv."""
     for path, digest in files.items():
-        copy = _relocate_path_into_folder(root, path)
+        copy = _build_download_path(root, path)
         copy.parent.mkdir(parents=True, exist_ok=True)
         if _hash_file_if_readable(path) == digest:
             shutil.copyfile(path, copy)
@@ -178,9 +178,10 @@ def _download_inputs(inputs_url: CheckpointURL, files: Mapping[str, str], root: 
 def _build_input_path_overrides(metadata: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
     """Yield the scenario overrides that make a downloaded run read its input files from the folder `root`.
 
-    Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.
+    Inputs that are whole folders, such as images or pretrained models, were never uploaded. For these, the overrides
+    give the absolute path of the original folder.
     """
-    yield "folder", str(_relocate_path_into_folder(root, metadata["scenario"]["folder"]))
+    yield "folder", str(_build_download_path(root, metadata["scenario"]["folder"]))
     folder_inputs = {
         tuple(input_file["key"]): input_file["path"]
         for input_file in metadata["inputs"]
@@ -192,10 +193,10 @@ def _build_input_path_overrides(metadata: Mapping[str, Any], home: str, root: Pa
             section, name = find_parent_container(metadata["scenario"], key)
             path = section[name]
             if isinstance(path, str) and path.startswith(("/", "~/")):
-                yield ".".join(key), str(_relocate_path_into_folder(root, home + path[1:] if path[0] == "~" else path))
+                yield ".".join(key), str(_build_download_path(root, home + path[1:] if path[0] == "~" else path))
 
 
-def _relocate_path_into_folder(root: Path, path: str) -> Path:
+def _build_download_path(root: Path, path: str) -> Path:
     return root / os.path.abspath(path).lstrip("/")
 
 

@@ -87,7 +87,7 @@ class Run:
 
     @classmethod
     def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
-        """Create a `Run` from a `RunSession` that has ended and from the summary that it wrote."""
+        """Create the result object of a finished run from its summary and the `RunSession` that executed it."""
         return cls(session.run_id, session.folder.path.absolute(), session.store, summary)
 
     @property
@@ -177,10 +177,10 @@ def execute_run(
     Parameters
     ----------
     out, overwrite : the run folder, and whether to replace a run in it.
-    sinks : additional receivers of the run's events.
-    data, inputs, ray : let many runs share the loaded data, the hashes of the input files, and an open Ray session.
-    flower : the grid of the Flower app that contains this run.
-    fork_server : a fork server for host processes that is already running.
+    sinks : additional destinations for the run's metrics and log events.
+    data, inputs, ray : the loaded data, the hashes of the input files and an open Ray session, if runs share them.
+    flower : Flower's connection to the nodes (its `Grid`), if this run executes inside a Flower app.
+    fork_server : a running helper process that starts worker processes quickly by forking.
     on_phase : is called before each phase of each round, with the phase's name and the round.
     callbacks : the user's callbacks.
 
@@ -296,9 +296,10 @@ def open_existing_run(
     repeated_overrides: Overrides = (),
     **options: Any,
 ) -> Iterator[RunSession | Run]:
-    """Lock a run's folder, and yield a `RunSession` that resumes the run. If the run is finished, yield its `Run`.
+    """Lock the folder of an earlier run, and yield the `RunSession` with which the caller resumes its training.
 
-    The parameters and the errors are those of `resume`.
+    If the run is already finished, yield its result (a `Run`) instead. The function `resume` has the same parameters
+    and errors, and describes them.
     """
     # Check this first, because locking creates the file.
     was_killed = os.path.exists(resolve_path(path) / LOCK_FILE)  # If so, the summary may be that of a previous result.

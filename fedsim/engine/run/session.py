@@ -180,7 +180,7 @@ class RunSession:
         return self.loop.last_round if self.loop else 0
 
     def run(self) -> dict[str, Any]:
-        """Train to the end and return the summary. If the run fails, write its summary first and then raise."""
+        """Train a run to its last round and return its summary. If the run fails, write summary.json before raising."""
         return drive_run_to_completion(self.run_suspendable())
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
@@ -218,13 +218,13 @@ class RunSession:
         )
         self.recorder.emit(self.start_event)
         for item in list_plugins_without_source_file(self.scenario):
-            self._emit_notice_event(
+            self._log_message_as_run_event(
                 f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed"
             )
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
-                self._emit_notice_event(line, kind="data")
+                self._log_message_as_run_event(line, kind="data")
         with self.signals.install_handlers(), ExitStack() as shutdown:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
@@ -249,14 +249,17 @@ class RunSession:
     def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
 
-        After the last round, Ctrl-C and SIGTERM are postponed until the context `shutdown` exits.
-
-        After the last round, signals are deferred until `shutdown` exits.
+        After the last round, Ctrl-C and SIGTERM are postponed until the caller closes the exit stack `shutdown`.
         """
         with ExitStack() as stack:
             grid = stack.enter_context(
                 open_training_backend(
-                    self.experiment, self.folder.path, self.ray, self._emit_notice_event, self.flower, self.fork_server
+                    self.experiment,
+                    self.folder.path,
+                    self.ray,
+                    self._log_message_as_run_event,
+                    self.flower,
+                    self.fork_server,
                 )
             )
             requested, self.device = self.device, grid.get_device_name()
@@ -290,7 +293,7 @@ class RunSession:
                 grid.call_nodes(
                     CHECK_ACCESS, {nodes[0]: (self.checkpoint_location.parent,) for nodes in grid.nodes_by_host}
                 )
-            self._restore_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
+            self._restore_training_state(loop, self.restored_checkpoint, discard_later=not self.is_new)
             self.engine_description = grid.describe_backend_and_device()
             log.info("training: %s", self.engine_description.get("training"))
             self.startup_s = time.perf_counter() - self.start_time
@@ -318,9 +321,9 @@ class RunSession:
                 rows, count = self.folder.path / ROUNDS_FILE, self.experiment.population.num_clients
                 self.empty_run_warning = explain_run_without_participants(rows, self.scenario, count)
                 if self.empty_run_warning is not None:
-                    self._emit_notice_event(self.empty_run_warning, kind="empty", round=loop.last_round)
+                    self._log_message_as_run_event(self.empty_run_warning, kind="empty", round=loop.last_round)
             if loop.stop_reason is not None:
-                self._emit_notice_event(loop.stop_reason, kind=loop.status, round=loop.last_round)
+                self._log_message_as_run_event(loop.stop_reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
     def _needs_final_checkpoint(self, last: int) -> bool:
@@ -338,7 +341,7 @@ class RunSession:
             try:
                 if last_failure_round >= 0:  # Inside the `try`, because another host may be lost during the restore.
                     loop.grid.replace_lost_hosts()
-                    self._restore_state(loop, self.restored_checkpoint, discard_later=True)
+                    self._restore_training_state(loop, self.restored_checkpoint, discard_later=True)
                 yield from loop.train(self.scenario.rounds, self.stop_after_round)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save_checkpoint()
@@ -356,7 +359,7 @@ class RunSession:
                         self.checkpoint_location, self.run_id, self.scenario_hash, self.warn
                     )
                 checkpoint_round = self.restored_checkpoint.round if self.restored_checkpoint else 0
-                self._emit_notice_event(
+                self._log_message_as_run_event(
                     f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
                 )
 
@@ -366,10 +369,12 @@ class RunSession:
             models, count = loop.strategy.list_models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
-    def _restore_state(self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
+    def _restore_training_state(
+        self, loop: AnyRoundLoop, saved: VerifiedCheckpoint | None, *, discard_later: bool
+    ) -> None:
         """Reset the server and the clients to the checkpoint `saved`, or to their initial state if it is None.
 
-        `discard_later` says that later rounds may already have been run and reported.
+        Set `discard_later` if rounds after the checkpoint may already have run, so that their results are discarded.
         """
         # The initial state is also the template for reading a checkpoint.
         initial = RunState(loop.create_initial_progress(), EarlyStopping())
@@ -430,11 +435,11 @@ class RunSession:
                 self.run_id, round - 1
             )  # The round may have had an extra, final evaluation.
         if self.csv.rewrite_file_if_missing():
-            self._emit_notice_event(
+            self._log_message_as_run_event(
                 f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round
             )
 
-    def _emit_notice_event(
+    def _log_message_as_run_event(
         self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None
     ) -> None:
         now = (
@@ -453,27 +458,27 @@ class RunSession:
             try:
                 now = rehash_input_files([file])
             except ScenarioError:  # A missing file does not invalidate a finished run.
-                self._emit_notice_event(
+                self._log_message_as_run_event(
                     f"{file}: can no longer be read; the run used the version that it read at the start", kind="input"
                 )
                 continue
             for line in describe_input_changes([file], now):
-                self._emit_notice_event(
+                self._log_message_as_run_event(
                     f"{line}; it changed during the run, but the run used the original version", kind="input"
                 )
 
     def warn(self, text: str) -> None:
         """Log a warning about the run's checkpoints or earlier results, and record it in the run's events."""
-        self._emit_notice_event(text, kind="checkpoint")
+        self._log_message_as_run_event(text, kind="checkpoint")
 
     def check_same_machine(self) -> None:
-        """Warn if the software or hardware differs from that which wrote the checkpoint being resumed.
+        """Warn if a resumed run uses other software or hardware than the process that wrote its checkpoint.
 
         GPUs are compared later, once the workers have started.
 
         Raises
         ------
-        ScenarioError : something differs, and the session is `strict`.
+        ScenarioError : the software or hardware differs, and the run was resumed with `--strict`.
         """
         names = {
             *(self.restored_checkpoint.manifest.versions if self.restored_checkpoint else ()),
@@ -495,7 +500,10 @@ class RunSession:
                 self.warn(text)
 
     def _build_summary(self, status: str, error: str | None) -> dict[str, Any]:
-        """Return the content of summary.json. `error` is the message of the error that ended the run."""
+        """Return the content of a run's summary.json, which holds the run's status and final metrics.
+
+        If the run failed, `error` is the error message.
+        """
         loop, experiment, scenario = self.loop, self.experiment, self.scenario
         heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
         stop = scenario.stop if loop and status == "stopped" else None
@@ -586,7 +594,7 @@ class RunSession:
     def _write_results(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
         """Write a run's final model and summary.json, and resend any rounds that are missing from the metrics database.
 
-        Return the summary, and the rounds whose presence in the database must be checked again.
+        Return the summary and a list of rounds. The caller must check later that the database holds these rounds.
         """
         path = self.folder.path
         try:
@@ -598,7 +606,7 @@ class RunSession:
             missing = find_missing_rounds(self.store, self.run_id, all_rounds) if self.destination is None else []
             resent = missing or []
             if resent:
-                self._emit_notice_event(format_database_gap_warning(self.store, len(resent)), kind="store")
+                self._log_message_as_run_event(format_database_gap_warning(self.store, len(resent)), kind="store")
                 for event in resent:
                     self.recorder.emit(event)
             summary = write_summary(
