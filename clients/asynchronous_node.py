@@ -51,9 +51,9 @@ class _AsyncClientStateStore(ClientStateStore):
     """
 
     def begin_server_step(self, step: int) -> None:
-        """Start a server step (one asynchronous model update), and make the client states of earlier steps permanent.
+        """Start the next update of the global model in asynchronous training, and make earlier client states permanent.
 
-        If this step is a retry, the client states that the earlier attempt wrote are discarded.
+        If this model update is a retry, the client states that the failed attempt wrote are discarded.
         """
         super().begin_round(step)
 
@@ -156,9 +156,9 @@ class BufferedNode(Node):
                 super().train_single_client(_build_task_for_model_version(part, job, work), client)
 
     def _begin_round_in_state_stores(self, round: int) -> None:
-        """Do nothing: in asynchronous training, the stores of client state advance per server update, not per round.
+        """Do nothing at the start of a round, because asynchronous clients save their state per global model update.
 
-        `finish_task` advances them once, before it trains any of the clients.
+        `finish_task` makes the earlier client states permanent instead, before it trains any client.
         """
 
     def _get_update_arrival_round(self, task: Task) -> int:
@@ -199,7 +199,7 @@ class BufferedNode(Node):
                     timeout_s=self.timeout_s,
                     known_failures=[failure for failure in crashed if failure.client in lane_clients],
                     build_adjustments=partial(
-                        _add_batch_seeds_to_adjustments, lane, partial(_build_training_adjustments, instructions)
+                        _add_batch_seeds_to_training_options, lane, partial(_build_training_adjustments, instructions)
                     ),
                 )
                 failures = delivery.run(
@@ -255,12 +255,16 @@ class BufferedNode(Node):
         return self.memories[LAST_SEEN].write(lane.clients, self.memories[EARLY_MODELS].read(slots)[1])
 
     def _select_arriving_updates(self, task: Task, positions: Ids, delivered: Ids, *, last: bool) -> Task:
-        """Return a smaller task that covers only some of the asynchronous client updates that reach the server now.
+        """Restrict the server's request (`task`) to a subset of the asynchronous client updates that arrive now.
 
-        A client can deliver several updates in one server step, but each smaller task holds at most one per client.
+        A client can deliver several updates before the server next changes the model. The updates are therefore summed
+        in subsets that contain each client at most once.
 
-        `positions` selects the updates. `delivered` holds the clients of the step's earlier subsets, and `last` says
-        that no further subset follows.
+        Parameters
+        ----------
+        positions : the indices of this subset's updates in `task.clients`.
+        delivered : the IDs of the clients whose updates were in earlier subsets.
+        last : whether this is the last subset.
         """
         clients = task.clients[positions]
         sums: dict[str, SumRequest] = {}
@@ -288,9 +292,10 @@ class BufferedNode(Node):
         )
 
     def _sum_arriving_updates(self, part: Task, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs) -> Reply:
-        """Add some asynchronous client updates to the sums that the server requests, and return them as a reply.
+        """Sum the updates of some asynchronous clients as the server requests, and return the sums as a reply.
 
-        Either all of these updates were computed ahead of time, or all are computed now from the same global model.
+        If the clients have already trained, their stored updates are used. Otherwise, they train now, all from the same
+        version of the global model.
         """
         stored = not jobs or jobs[0].slot >= 0
         self._arriving_slots = {job.client: job.slot for job in jobs if stored}
@@ -305,7 +310,7 @@ class BufferedNode(Node):
             )
         if jobs[0].repeat:
             started.delivery.build_adjustments = partial(
-                _add_batch_seeds_to_adjustments, jobs, started.delivery.build_adjustments
+                _add_batch_seeds_to_training_options, jobs, started.delivery.build_adjustments
             )
         return super().finish_task(started)
 
@@ -346,13 +351,13 @@ def _build_training_adjustments(instructions: ClientInstructions, clients: Ids) 
     return TrainingAdjustments(proximal_mu=instructions.proximal_mu, lr_factor=instructions.lr_factor)
 
 
-def _add_batch_seeds_to_adjustments(
+def _add_batch_seeds_to_training_options(
     jobs: Sequence[ClientTrainingJob], build_adjustments: Callable[[Ids], TrainingAdjustments] | None, clients: Ids
 ) -> TrainingAdjustments:
-    """Return the training adjustments of asynchronous clients, with the round number that seeds each one's batches.
+    """Add to asynchronous clients' training options the round number that seeds each client's mini-batches.
 
-    Adjustments are a strategy's changes to local training, such as a proximal term. The round number follows from the
-    version of the global model that the client received.
+    The options (adjustments) are a strategy's changes to local training, such as a proximal term. The round number
+    is derived from the version of the global model that the client received.
     """
     rounds = {job.client: job.version + 1 + job.repeat * ROUNDS_PER_REPEAT for job in jobs}
     draws = np.array([rounds[client] for client in clients.tolist()], np.int64)

@@ -68,7 +68,7 @@ def random_crop(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) 
     applied before standardization.
     """
     height, width = x.shape[2:]
-    top, left = (_to_device_of(x, (u * (2 * CROP_PADDING + 1)).astype(np.int64)) for u in draws)
+    top, left = (_copy_array_to_tensor_device(x, (u * (2 * CROP_PADDING + 1)).astype(np.int64)) for u in draws)
     padded = pad(x, [CROP_PADDING] * 4)
     if black is not None:
         # `pad` fills with 0, which is not black after standardization.
@@ -91,11 +91,11 @@ def random_crop_mean_padded(x: Tensor, draws: Sequence[UniformDraws], black: Ten
 
 def random_flip(x: Tensor, draws: Sequence[UniformDraws], black: Tensor | None) -> Tensor:
     """Mirror each image of a batch (images, channels, height, width) left to right with probability 1/2."""
-    mirrored = _to_device_of(x, draws[0] < 0.5)
+    mirrored = _copy_array_to_tensor_device(x, draws[0] < 0.5)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
 
 
-def _to_device_of(x: Tensor, array: npt.NDArray[Any]) -> Tensor:
+def _copy_array_to_tensor_device(x: Tensor, array: npt.NDArray[Any]) -> Tensor:
     """Copy a NumPy array to the device of the tensor `x`, without making the CPU wait for a GPU."""
     tensor = torch.from_numpy(array)
     return tensor.pin_memory().to(x.device, non_blocking=True) if x.is_cuda else tensor

@@ -28,7 +28,7 @@ class BatchSizes:
     sizes : (clients, steps) the size of each batch, or 0 after a client's last step. It has one row if `is_uniform`.
     steps : the number of local steps for each row of `sizes`.
     examples : the number of examples processed for each row of `sizes`, including repeats.
-    active_counts : for each step that any client takes, the number of rows of `sizes` that take it.
+    active_counts : for each local step, the number of clients (rows of `sizes`) that are still training.
     max_sizes : the size of the largest batch in each step.
     is_uniform : whether all clients have the same batch sizes, which are then stored only once.
     """
@@ -229,7 +229,7 @@ def _cut_examples_into_batches(
     starts : (clients, steps) the index in the sequence at which each batch starts.
     sizes : (clients, steps) the size of each batch.
     offsets : (clients, steps, batch) the indices of a batch's examples, relative to its start.
-    first : for each client, the number of the permutation with which its sequence begins.
+    first : for each client, the number of the epoch (one permutation of its examples) with which its sequence begins.
     """
     usable = _count_usable_examples(work, counts)
     if work.local_steps is not None:
@@ -269,10 +269,17 @@ def _draw_example_sequences(
     shuffled: npt.NDArray[np.bool_],
     first: Integers,
 ) -> tuple[Integers, Integers]:
-    """Draw each client's shuffled sequence of examples, which consists of one random permutation per epoch.
+    """Draw the order in which each client reads its examples: one random permutation per epoch, concatenated.
 
-    A client's sequence begins with permutation number `first` and has at least `lengths` examples. It is empty if the
-    client is not `shuffled`. Return all sequences in one array, and the index at which each client's begins.
+    Return all clients' sequences in one array, and the index at which each client's sequence begins.
+
+    Parameters
+    ----------
+    key : the seed of the permutations.
+    counts : each client's number of examples.
+    lengths : the minimum length of each client's sequence.
+    shuffled : whether each client needs shuffling. The other clients get an empty sequence.
+    first : for each client, the number of the epoch with which its sequence begins.
     """
     epochs = np.where(shuffled, -(-lengths // np.maximum(counts, 1)), 0)
     rows = np.repeat(np.arange(len(clients)), epochs)  # One row per permutation, grouped by client.

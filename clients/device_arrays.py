@@ -310,7 +310,7 @@ def _promote_to_common_dtype(like: DeviceArray, values: Sequence[Any]) -> list[T
     return [like.convert_operand_to_tensor(value, dtype) for value in values]
 
 
-def _compute_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) -> Any:
+def _run_numpy_where_on_gpu(like: DeviceArray, condition: Any, *choices: Any) -> Any:
     return (
         torch.where(like.convert_operand_to_tensor(condition, np.bool_), *_promote_to_common_dtype(like, choices))
         if choices
@@ -352,7 +352,10 @@ def _copy_into_gpu_array(like: DeviceArray, target: Any, source: Any) -> None:
 
 
 def _compute_weighted_bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
-    """Implement `np.bincount` with weights on a GPU. `minlength` must cover all bins, which saves a synchronization."""
+    """Implement `np.bincount` with weights on a GPU.
+
+    `minlength` must exceed the largest index. The CPU then need not wait for the GPU to find the number of bins.
+    """
     if weights is None or not minlength:
         return NotImplemented
     values = like.convert_operand_to_tensor(weights, np.float64)
@@ -377,7 +380,7 @@ def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: n
 
 
 _FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    np.where: _compute_where_on_gpu,
+    np.where: _run_numpy_where_on_gpu,
     np.concatenate: _concatenate_on_gpu,
     np.stack: _stack_on_gpu,
     np.broadcast_to: _broadcast_to,

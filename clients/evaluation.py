@@ -208,7 +208,7 @@ class Evaluator:
         return results
 
     def run(self, job: EvaluationJob, count: int) -> list[Any]:
-        """Run an evaluation, split into `count` chunks of batches, in this process. Return the results in order."""
+        """Run an evaluation `job` on all `count` chunks of batches in this process. Return the results in order."""
         return job(self, range(count)).results
 
     def evaluate_chunks_on_worker(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
@@ -244,12 +244,13 @@ class Evaluator:
     def evaluate_per_client(
         self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
     ) -> EvaluationChunkResults:
-        """Measure the task's first metric separately for each client, on batches that mix several clients' examples.
+        """Measure the task's first metric, such as accuracy, separately for each client, on batches that mix clients.
 
         Each batch comes with the ID of the client that owns each example. The results are pairs of a client and its
         measurement. A client whose examples span several batches appears several times.
 
-        `check=False` skips the test of whether the batches affected each other.
+        If `check` is set, the result also says whether one batch could have affected the next, for example because the
+        model changed its buffers.
         """
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:

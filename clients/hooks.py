@@ -24,10 +24,10 @@ from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 
 
 @dataclass(frozen=True, eq=False)
-class _HookStateBeforeTraining:
-    """What a strategy's client hooks saw and did before a group of clients trained, kept for the hooks that run after.
+class _BeforeTrainingHookResults:
+    """The inputs and results of a strategy's `before_training` hooks, saved for its `after_training` hooks.
 
-    It holds the hooks' inputs, and the term that each hook added to the clients' gradients.
+    It covers one group of clients. A hook's result is the term that it adds to the clients' gradients.
     """
 
     clients: Ids
@@ -43,8 +43,8 @@ class ClientHookRunner:
         self.has_hooks = bool(hooks)
         self._needs_gradients = any(hook.needs_full_gradient for hook in hooks)
         self._needs_fisher = any(hook.needs_fisher for hook in hooks)
-        self._started_lanes: dict[int, _HookStateBeforeTraining] = {}
-        self._last_lane: _HookStateBeforeTraining | None = None
+        self._started_lanes: dict[int, _BeforeTrainingHookResults] = {}
+        self._last_lane: _BeforeTrainingHookResults | None = None
         self.memory_names = tuple(name for hook in hooks for name in hook.stored_vectors)
         assert len(set(self.memory_names)) == len(self.memory_names), (
             f"two hooks store vectors of the same name: {self.memory_names}"
@@ -66,7 +66,7 @@ class ClientHookRunner:
             parts = [hook.before_training(copy_value_if_passed_to_plugin(hook, lane)) for hook in self.hooks]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients identify them.
-                self._started_lanes[int(clients[0])] = _HookStateBeforeTraining(
+                self._started_lanes[int(clients[0])] = _BeforeTrainingHookResults(
                     clients, lane, [part.shift for part in parts]
                 )
             shifts = [part.shift for part in parts if part.shift is not None]
@@ -102,7 +102,7 @@ class ClientHookRunner:
             return {}
         started = self._started_lanes.pop(int(lane.clients[0]), None)
         if started is None or not _are_same_clients(started.clients, lane.clients):  # A client of the lane has failed.
-            started = _HookStateBeforeTraining(
+            started = _BeforeTrainingHookResults(
                 lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.hooks)
             )
         self._last_lane, inputs, shifts = started, started.inputs, started.shifts
@@ -130,7 +130,7 @@ class ClientHookRunner:
     def read_memory(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return which clients have a stored vector called `name`, such as a control variate, and these vectors.
 
-        Vectors that were already read for the hooks of the same clients are reused.
+        If the vectors were already read for the strategy's hooks on the same clients, they are not read again.
         """
         if (
             self._last_lane is not None

@@ -26,7 +26,7 @@ SlotsByClient = dict[int, int]
 """Maps a client ID to the number of the row (slot) that holds the client's stored vector."""
 
 
-def _sort_clients_and_storage_rows(slot_of: SlotsByClient) -> tuple[Ids, Slots]:
+def _list_sorted_clients_with_row_indices(slot_of: SlotsByClient) -> tuple[Ids, Slots]:
     """Return the sorted IDs of the clients that have a stored vector, and the row number (slot) of each vector."""
     clients = sorted(slot_of)
     return np.array(clients, np.int64), [slot_of[client] for client in clients]
@@ -134,9 +134,9 @@ class Memory:
         self._pending |= slot_of
 
     def overwrite(self, clients: Ids, row: Rows) -> None:
-        """Set the stored vector of all given clients to the same value.
+        """Set the stored vector, such as the last update, of all given clients to one value, with immediate effect.
 
-        Unlike `write`, this takes effect immediately.
+        In contrast, a vector stored with `write` takes effect in the next round.
         """
         for first in range(0, len(clients), self._rows_per_block):  # This bounds the size of the copies.
             block_clients = clients[first : first + self._rows_per_block]
@@ -172,9 +172,9 @@ class Memory:
         return np.stack([self._get_stored_vector(slot) for slot in slots])
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Make newly written per-client vectors permanent if they belong to `round` or earlier, or else discard them.
+        """Keep or undo the latest writes of per-client vectors, such as updates, to get the state after `round`.
 
-        This undoes the writes of a later round that was started but not completed.
+        Vectors written up to `round` become permanent. Vectors written by a later, unfinished round are discarded.
         """
         if self._round > round:
             self.begin_round(self._round)  # Opening a round again discards its writes.
@@ -194,7 +194,7 @@ class Memory:
     def save(self, folder: Path, stem: str) -> None:
         """Write the client IDs and their stored vectors to `<stem>.ids.npy` and `<stem>.rows.npy` in `folder`."""
         self.commit()
-        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_storage_rows(self._committed)[0])
+        np.save(folder / f"{stem}.ids.npy", _list_sorted_clients_with_row_indices(self._committed)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.file_dtype.str, "fortran_order": False, "shape": shape}
@@ -212,7 +212,7 @@ class Memory:
         )
 
     def clear(self) -> None:
-        """Remove the stored vectors of all clients."""
+        """Remove the vectors that are stored for all clients, such as their last updates."""
         self._free += [*self._committed.values(), *self._pending.values()]
         self._committed, self._pending, self._round = {}, {}, 0
 
@@ -223,7 +223,7 @@ class Memory:
         """
         arrays: dict[str, Array] = {"round": np.array([self._round], np.int64)}
         for prefix, slot_of in (("", self._committed), ("pending_", self._pending)):
-            arrays[f"{prefix}ids"], slots = _sort_clients_and_storage_rows(slot_of)
+            arrays[f"{prefix}ids"], slots = _list_sorted_clients_with_row_indices(slot_of)
             arrays[f"{prefix}rows"] = np.asarray(self._copy_stored_vectors(slots)).view(self._format.file_dtype)
         return arrays
 

@@ -89,7 +89,7 @@ class Node:
     uplink : how clients compress what they send. None means no compression.
     device : where updates are validated, corrected and summed.
     evaluator : returns the evaluator of this worker process.
-    lora : the model's LoRA options. Some LoRA methods pause one factor in some rounds.
+    lora : the model's LoRA options. Some LoRA methods freeze one of the two low-rank factors in some rounds.
     """
 
     def __init__(
@@ -214,10 +214,10 @@ class Node:
         )
 
     def _train_absent_clients(self, started: PreparedTrainingTask, clients: Ids) -> tuple[Failure, ...]:
-        """Train the clients that are absent in this round, without sending their updates. Return those that failed.
+        """Train the clients that do not participate in this round, and return the clients whose training failed.
 
-        The strategy's client hooks run only if a hook sets `trains_offline`. Other hooks assume that the server has
-        seen every change of their stored vectors.
+        Their updates are not sent to the server. The strategy's client hooks run only if a hook sets `trains_offline`.
+        Other hooks would change client state, such as a control variate, without the server's knowledge.
         """
         self._compressor = None
         task = replace(
@@ -234,11 +234,13 @@ class Node:
             known_failures=(),
             build_adjustments=self._make_training_adjustments_fn(task)
             if hooked
-            else self._add_rounds_trained_to_adjustments(None),
+            else self._add_round_counts_to_training_options(None),
             buffers=self._read_client_model_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
         with_hooks = partial(self._add_lane_updates_to_sums, replace(task, all_clients=None), {}, [])
-        return delivery.run(with_hooks if hooked else partial(self._store_local_training_state, task.params)).failures
+        return delivery.run(
+            with_hooks if hooked else partial(self._store_buffers_and_private_state, task.params)
+        ).failures
 
     def train_single_client(self, task: Task, client: int) -> None:
         """Train one selected client alone and discard the result, to find out whether it crashes the worker process."""
@@ -381,8 +383,8 @@ class Node:
     def project_updates(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
         """Return a random projection of the update that each client would send in `round`, for clustering the clients.
 
-        No drift correction is applied, because clusters are found by the drift. A client that fails has a row of NaN.
-        Nothing is stored.
+        No drift correction is applied, because it would hide the differences between clients. The result has one row
+        per client, which is NaN if the client fails. The clients' stored state does not change.
         """
         projections, sketch = np.full((len(clients), sketch.width), np.nan), sketch.to_device(self.device)
 
@@ -391,7 +393,7 @@ class Node:
 
         delivery = self.begin_task(Task(round, params, clients, {})).delivery
         # Faults are injected into real rounds only.
-        replace(delivery, faults=None, build_adjustments=self._add_rounds_trained_to_adjustments(None)).run(
+        replace(delivery, faults=None, build_adjustments=self._add_round_counts_to_training_options(None)).run(
             store_projections
         )
         return projections
@@ -401,18 +403,24 @@ class Node:
         return np.stack([self.trainer.compute_losses(params, clients) for params in models], axis=1)
 
     def sum_stored_vectors(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Return the weighted sum of the clients' stored vectors called `name`, to verify the server's running mean."""
+        """Return the weighted sum of the clients' stored vectors called `name`, by default their last updates.
+
+        The server keeps a running mean of these vectors, and uses this sum to verify that mean.
+        """
         assert name in self.memories, f"the clients store no vectors called {name!r}"
         return self.memories[name].compute_weighted_sum(weights)
 
     def save(self, folder: Path, round: int) -> None:
-        """Write the clients' state after `round` into a checkpoint folder."""
+        """Write the state of this node's clients after `round`, such as stored updates, to a checkpoint folder."""
         for store, stem in self._list_client_state_stores():
             store.commit_or_roll_back(round)
             store.save(folder, stem)
 
     def restore(self, folder: Path | None, round: int) -> None:
-        """Load the clients' state from a checkpoint folder. Without a folder, reset it to before round 1."""
+        """Load the state of this node's clients, such as stored updates, from a checkpoint folder.
+
+        Without a folder, the clients are reset to their initial state.
+        """
         for store, stem in self._list_client_state_stores():
             if folder is not None:
                 store.load(folder, stem, round)
@@ -472,16 +480,16 @@ class Node:
         Return None if local training needs no changes in this round.
         """
         needs_hooks = self.hook_runner.has_hooks or task.instructions is not NO_INSTRUCTIONS
-        return self._add_rounds_trained_to_adjustments(
+        return self._add_round_counts_to_training_options(
             self.hook_runner.make_training_adjustments_fn(task) if needs_hooks else None
         )
 
-    def _add_rounds_trained_to_adjustments(
+    def _add_round_counts_to_training_options(
         self, build: Callable[[Ids], TrainingAdjustments] | None
     ) -> Callable[[Ids], TrainingAdjustments] | None:
-        """Extend a function that builds clients' training adjustments, to add their numbers of completed rounds.
+        """Extend a function that returns clients' training options, to add each client's count of completed rounds.
 
-        With `client.carry_batches`, clients need this number to resume their shuffled data where they stopped.
+        With `client.carry_batches`, a client needs this number to resume its shuffled data where it stopped.
         """
         if COMPLETED_ROUNDS not in self.memories:
             return build
@@ -535,9 +543,9 @@ class Node:
     def _fill_untrained_update_entries(
         self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedParameters
     ) -> dict[str, Rows]:
-        """Complete the clients' updates at the parameters that do not train in this round, as in RoLoRA.
+        """Fill in clients' updates for the parameters that are frozen in this round, such as a LoRA factor.
 
-        These entries are taken from each client's stored update, or are zero.
+        These entries are copied from each client's stored last update, or are zero.
         """
         carried = {
             name: paused.fill_untrained_entries(rows, self.hook_runner.get_server_copy_of_vector(name))
@@ -598,7 +606,7 @@ class Node:
         if LAST_SEEN in self.memories and OWN_MODEL in vectors:  # These clients continue from models of their own.
             starts = np.broadcast_to(starts, (len(clients), starts.shape[-1])).copy()
             starts[:, : self.trainer.layout.size] = vectors[OWN_MODEL] - lane.deltas
-        self._store_local_training_state(starts, lane)
+        self._store_buffers_and_private_state(starts, lane)
         if (
             task.store_updates and DELTA in self.memories and not task.instructions.skips_communication
         ):  # Store the update as it was received.
@@ -615,7 +623,7 @@ class Node:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
 
-    def _store_local_training_state(self, starts: Parameters, lane: LaneResult) -> None:
+    def _store_buffers_and_private_state(self, starts: Parameters, lane: LaneResult) -> None:
         """Store what clients keep from local training under any strategy, such as buffers and private layers."""
         clients = lane.clients
         if self.states is not None and lane.states is not None:
@@ -680,7 +688,8 @@ def finish_training_tasks(
 ) -> Iterator[Reply]:
     """Yield each node's reply to the server, after the clients of several nodes were trained in one batch.
 
-    `results` holds one training result per group of clients (lane). Those of `started_tasks` begin at index `first`.
+    `started_tasks` holds each node's prepared training request. `results` holds one training result per group of
+    clients (lane). `first` is the index in `results` of the first group that belongs to these nodes.
     """
     for started in started_tasks:
         last = first + len(started.batchable_lanes)

@@ -20,34 +20,41 @@ from fedsim.core.sums import DELTA, ClientBatchVectors, LinearSum, NodeRequest, 
 
 @dataclass(frozen=True)
 class PausedParameters:
-    """The parameters that do not train in a round, as with RoLoRA. `mask` marks them in the flat model."""
+    """The parameters that are frozen for one round only. RoLoRA, for example, trains the two LoRA factors in turns.
+
+    `mask` marks these parameters in the flat model vector.
+    """
 
     mask: npt.NDArray[np.bool_]
     device: ArrayDevice
 
     def fill_untrained_entries(self, rows: Rows, old: Rows | None = None) -> Rows:
-        """Return clients' updates in which the parameters that do not train in this round are replaced, as for RoLoRA.
+        """Return clients' updates with new values for parameters that are frozen in this round (as in RoLoRA).
 
-        The replacement values come from `old`, or are zero if `old` is None.
+        `rows` holds one update per client. The new values come from the array `old`, or are zero if `old` is None.
         """
         mask = self.device.move_array(self.mask)
         return np.where(mask, np.float32(0.0) if old is None else self.device.move_array(old), rows)
 
     def fill_from_stored_updates(self, deltas: Rows, positions: Ids, stored: Rows, factors: Vector | None) -> Rows:
-        """Complete clients' new updates by copying the parameters that do not train in this round from their last ones.
+        """Copy the entries of parameters that are frozen in this round from clients' last updates to their new ones.
 
-        `stored` holds the last updates of the clients at `positions`. `factors` rescales them to this round's learning
-        rate.
+        Parameters
+        ----------
+        deltas : the new updates, one row per client.
+        positions : the rows of `deltas` whose clients have a stored last update.
+        stored : these clients' last updates.
+        factors : for each client, the factor that rescales its last update to this round's learning rate, or None.
         """
         old = np.zeros(deltas.shape, np.float32, like=deltas)
         old[positions] = stored if factors is None else stored * factors[positions, None].astype(np.float32)
         return self.fill_untrained_entries(deltas, old)
 
     def zero_untrained_entries_for_sum(self, request: NodeRequest, terms: ClientBatchVectors) -> ClientBatchVectors:
-        """Zero the entries of clients' updates that do not train in this round (as in RoLoRA), before they are summed.
+        """Before clients' updates are summed, zero their entries for the parameters that are frozen in this round.
 
-        On input, these entries of `terms` hold the values of the clients' stored updates. They are kept if `request` is
-        a weighted sum that also uses stored updates, as in FedVARP.
+        `terms` holds the clients' vectors, whose frozen entries were copied from the clients' last updates. `request`
+        describes the sum. If it is a weighted sum that also uses the last updates, as in FedVARP, nothing is zeroed.
         """
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms

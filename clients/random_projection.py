@@ -22,9 +22,10 @@ NUM_BUCKETS = 2048
 
 
 class RandomProjection:
-    """Shortens long vectors to 2048 entries with a seeded random projection that preserves norms in expectation.
+    """Shortens long vectors, such as client updates, to 2048 entries with a seeded random projection.
 
-    Vectors of up to 8192 entries, and all vectors if `exact` is set, are only converted to float64.
+    The projection preserves squared norms in expectation. A vector is only converted to float64, and not shortened, if
+    it has at most 8192 entries or if `exact` is set.
     """
 
     def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:

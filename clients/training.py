@@ -181,7 +181,8 @@ class Trainer:
     def create_module(self, *numbers: int) -> torch.nn.Module:
         """Build a new `nn.Module` with initial weights.
 
-        The integers `numbers` are mixed into the seed, so that each gossip client can start from different weights.
+        `numbers` are extra integers for the seed, such as a client ID. They let gossip clients start from different
+        weights.
         """
         shape, fields = self._data.input_shape, find_input_fields(self._data)
         return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
@@ -275,7 +276,8 @@ class Trainer:
     def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model as a flat vector.
 
-        The integers `numbers` are mixed into the seed, so that each gossip client can start from different weights.
+        `numbers` are extra integers for the seed, such as a client ID. They let gossip clients start from different
+        weights.
         """
         initial = None if self._initial_values is None else self._initial_values[: self.layout.size]
         drawn = self._config.create_initial_parameters(self.layout, self._seed, *numbers, module_values=initial)
@@ -449,7 +451,7 @@ class Trainer:
 
     @property
     def can_mix_rounds_in_lane(self) -> bool:
-        """Whether clients that train for different rounds can be batched together, as asynchronous training needs."""
+        """Whether asynchronous clients that received the model in different rounds can train in one batch."""
         work, kernel = self.work, self._kernel
         plain = isinstance(kernel, LaneKernel) and not work.augment and not may_read_examples_randomly(kernel.source)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))

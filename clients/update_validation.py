@@ -91,10 +91,10 @@ class UpdateValidatingTrainer:
     def run(
         self, on_lane: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None
     ) -> ClientTrainingOutcome:
-        """Train the clients in groups (lanes), and call `on_lane` with each group's valid results, in order of ID.
+        """Train clients in groups (lanes), and call `on_lane` with each group's valid updates, in order of client ID.
 
-        Pass the results as `lanes` if `clients_left_to_train` are trained elsewhere, batched with the clients of other
-        nodes.
+        If the clients are trained elsewhere, together with the clients of other nodes, pass their results as `lanes`.
+        These results must cover `clients_left_to_train`.
         """
         trained, train_s = self._train_with_retries(self.clients_left_to_train, lanes), 0.0
         while True:

@@ -102,7 +102,7 @@ class UplinkCompressor:
             decoded = self._compress_client_vectors(name, clients, rows)
         else:
             positions, old = memory.read(clients)
-            old = self._rescale_feedback_to_current_lr(name, clients[positions], old)
+            old = self._rescale_error_feedback_to_current_lr(name, clients[positions], old)
             if feedback == "ef21":
                 decoded = self._apply_ef21_error_feedback(name, clients, rows, positions, old)
             else:
@@ -171,7 +171,7 @@ class UplinkCompressor:
             decoded /= np.float32(1.0 + (codec.get_variance_bound(size) or 0.0))
         return decoded
 
-    def _rescale_feedback_to_current_lr(self, name: str, clients: Ids, old: Rows) -> Rows:
+    def _rescale_error_feedback_to_current_lr(self, name: str, clients: Ids, old: Rows) -> Rows:
         if not self.settings.rescales_memories or name != DELTA or not len(clients):
             return old
         _, written = self.memories[LAST_SENT_ROUND].read(clients)

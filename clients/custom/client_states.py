@@ -165,8 +165,7 @@ class ClientStateStore:
     def read_states_after_round(self, round: int) -> Mapping[int, bytes]:
         """Return the state that custom training code had stored for each client at the end of `round`.
 
-        Newly written states become permanent if they belong to `round` or an earlier round. Otherwise, they are
-        discarded.
+        States written up to `round` become permanent. States written by a later, unfinished round are discarded.
         """
         self.commit_or_roll_back(round)
         return self._committed

@@ -140,7 +140,8 @@ class FlatVectorModule:
 
         Raises
         ------
-        PluginError : a tensor is missing or has the wrong shape. The message begins with `where` and `what`.
+        PluginError : a tensor is missing or has the wrong shape. In the message, `where` names the user's code and
+            `what` introduces the tensor's name.
         """
         tensors = self._get_dense_state_dict()
         for name, value in tensors.items():

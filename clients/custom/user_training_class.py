@@ -134,7 +134,10 @@ class _QuadraticExampleSource:
     def gather_examples(
         self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]
     ) -> tuple[Tensor, Tensor]:
-        """Return clients' quadratic objectives as training examples: x is the optimum, and y the curvature."""
+        """Present clients' quadratic objectives as examples (x, y) for custom training code.
+
+        x is the point that minimizes a client's objective, and y is the objective's curvature.
+        """
         x = self._data.rows(clients, positions).x
         curvature = np.broadcast_to(self._data.curvature[clients, None].astype(np.float32), positions.shape)
         return copy_to_tensor(x, self._device), copy_to_tensor(np.ascontiguousarray(curvature), self._device)
@@ -171,12 +174,12 @@ class _UserTrainingAdapter:
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.read_buffers()
         if self._recorded is not None:
-            return self._rebuild_update_from_recording(client, round, batches, params)
+            return self._replay_update_from_saved_scalars(client, round, batches, params)
         client_state = None if state is None else deserialize_state(state, str(self._model.device))
         optional: dict[str, object] = {CLIENT_ARGUMENT: client} if CLIENT_ARGUMENT in self._optional_arguments else {}
         if SHARED_ARGUMENT in self._optional_arguments:
             optional[SHARED_ARGUMENT] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
-        with self._guard_user_code(client, round):
+        with self._seed_and_check_user_code(client, round):
             generator = self._make_random_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
             returned = self._user_object.train(
@@ -196,7 +199,7 @@ class _UserTrainingAdapter:
         if not callable(method):
             return model
         self._model.load(model)
-        with self._guard_user_code(client, round):
+        with self._seed_and_check_user_code(client, round):
             returned = method(self._model.module, deserialize_state(state, str(self._model.device)))
         if returned is not None and returned is not self._model.module:
             if not isinstance(returned, nn.Module):
@@ -211,7 +214,7 @@ class _UserTrainingAdapter:
         return rng.create_generator(self._seed, "client work", round, client)
 
     @contextmanager
-    def _guard_user_code(self, client: int, round: int) -> Iterator[None]:
+    def _seed_and_check_user_code(self, client: int, round: int) -> Iterator[None]:
         """Run user code in a `with` block with seeded random generators, and reject changes to global state.
 
         An exception in the user's code becomes a PluginError that gives the file and line.
@@ -273,12 +276,12 @@ class _UserTrainingAdapter:
         self, scalars: npt.NDArray[np.float32], client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> npt.NDArray[np.float32]:
         """Call the user's `restore` method, which rebuilds an update from the few numbers that a client sent."""
-        with self._guard_user_code(client, round):
+        with self._seed_and_check_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
             delta = self._user_object.restore(scalars, params, batches.lr, self._make_random_generator(client, round))
         return self._model.require_finite(self._convert_to_delta(delta, params), self._location)
 
-    def _rebuild_update_from_recording(
+    def _replay_update_from_saved_scalars(
         self, client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> CustomTrainingResult:
         """Rebuild a client's update without training, from the numbers that an earlier run recorded for it.

@@ -131,11 +131,11 @@ class AveragingVarianceStatistics:
 def merge_models(
     rows: Sequence[ModelAveragingInputs], out: Models, tensors: ParameterTensorSlices, *, correct: bool
 ) -> AveragingVarianceStatistics:
-    """Compute each gossip client's weighted average of models, and write it into the client's row of `out`.
+    """Compute each gossip client's weighted average of its own and its neighbors' models, into its row of `out`.
 
-    With `correct`, each tensor is rescaled to restore the variance lost by averaging. Otherwise, the loss is only
-    measured. If one model has all the weight, it is copied. A tensor is not rescaled if its target variance is zero or
-    if its average has no variance left.
+    Averaging shrinks the variance of a parameter tensor's entries. If `correct` is set, each tensor is rescaled to
+    restore that variance. Otherwise, the change in variance is only measured. A tensor is not rescaled if its variance
+    is zero before or after averaging. If one model has all the weight, that model is copied.
     """
     shape = (len(rows), len(tensors.slices))
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
@@ -176,10 +176,17 @@ def _write_weighted_model_average(row: ModelAveragingInputs, as_float64: Matrix,
 def _restore_tensor_variance(
     averages: Matrix, mean: Vector, target: Vector, copied: npt.NDArray[np.bool_], *, correct: bool
 ) -> tuple[npt.NDArray[Any], ...]:
-    """Measure the variance of one parameter tensor's entries after gossip averaging, for several clients.
+    """Measure the variance of one parameter tensor's entries after gossip averaging, and optionally restore it.
 
-    Averaging shrinks this variance. With `correct`, the tensor is rescaled in place to the variance `target`. Return
-    the fields of `AveragingVarianceStatistics` for this tensor.
+    Return the variance before and after rescaling, the rescaling factor, and whether the variance vanished.
+
+    Parameters
+    ----------
+    averages : the averaged tensor, flattened, with one row per client.
+    mean : the mean of each row.
+    target : for each client, the variance that the tensor would have if averaging did not shrink it.
+    copied : whether each client's average is a copy of a single model. Such a tensor is never rescaled.
+    correct : whether to rescale `averages` in place to the variance `target`.
     """
     centered = averages - mean[:, None]
     variance = np.einsum("ij,ij->i", centered, centered) / averages.shape[1]

@@ -42,7 +42,7 @@ class GossipSettings:
     ----------
     restores_variance : whether averaged tensors are rescaled to restore the variance lost by averaging.
     reports_variance : whether the variance of each tensor is reported.
-    tensors : the tensors to which both options apply: "all", or the "weights" with at least two dimensions.
+    tensors : whose variance is restored or reported: "all" tensors, or only "weights" (two or more dimensions).
     has_common_start : whether all clients start from the same model.
     """
 
@@ -217,11 +217,11 @@ class GossipNode:
         Parameters
         ----------
         rows : for each receiving client, the models to average and their weights.
-        delayed : the senders whose models of this round arrive later, and the number of averages that need each model.
+        delayed : the IDs of the clients whose new models arrive late, and how many later averages need each model.
         published : the models trained in this round, by node.
         """
         self._undo_record = None  # From here on, the round cannot be undone.
-        self._refresh_tensor_moments(rows)
+        self._recompute_tensor_means_and_variances(rows)
         inputs = [self._collect_models_to_average(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(inputs), self.tensors.size), np.float32)
         tensors = self.tensors if self._measures_variance else ParameterTensorSlices((), (), self.tensors.size)
@@ -229,7 +229,7 @@ class GossipNode:
         self._delete_unneeded_delayed_models(round, rows)
         for sender, uses in zip(*(part.tolist() for part in delayed), strict=True):
             # Copy the rows, because a view would keep all models of the sender's node in memory.
-            model, means, variances = (row.copy() for row in self._find_published_model(sender, published))
+            model, means, variances = (row.copy() for row in self._find_model_sent_this_round(sender, published))
             self.inbox[round, sender] = _DelayedNeighborModel(model, means, variances, uses)
         indices = self._find_local_client_indices(rows.clients)
         layout = self.trainer.layout
@@ -243,10 +243,10 @@ class GossipNode:
         if self._measures_variance:
             self.moments.variances[indices] = merged.variance_after
             self._stale[indices] = True
-        return self._summarize_merge_variances(merged) if self._measures_variance else {"merged": len(inputs)}
+        return self._report_variances_after_averaging(merged) if self._measures_variance else {"merged": len(inputs)}
 
-    def _refresh_tensor_moments(self, rows: SparseMixingMatrix) -> None:
-        """Recompute the mean and variance of each tensor for the clients whose models changed by averaging."""
+    def _recompute_tensor_means_and_variances(self, rows: SparseMixingMatrix) -> None:
+        """Recompute the mean and variance of each parameter tensor, for gossip clients whose models were averaged."""
         receivers = self._find_local_client_indices(rows.clients)
         stale = receivers[self._stale[receivers]]
         if self._measures_variance and len(stale):
@@ -270,19 +270,19 @@ class GossipNode:
     def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: PublishedByNode
     ) -> _ModelWithMoments:
-        """Return the model that a gossip client receives from `sender`, with the means and variances of its tensors.
+        """Return the model that a gossip client receives from `sender`, with its tensors' means and variances.
 
-        It is the client's own model, a model trained in this round, or a delayed model from the inbox.
+        The result is the receiver's own model, a model trained in this round, or an older model that arrives late.
         """
         if sender == client:
             row = sender // self.settings.num_nodes
             return self.models[row], self.moments.means[row], self.moments.variances[row]
         if sent == round:
-            return self._find_published_model(sender, published)
+            return self._find_model_sent_this_round(sender, published)
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
-    def _find_published_model(self, sender: int, published: PublishedByNode) -> _ModelWithMoments:
+    def _find_model_sent_this_round(self, sender: int, published: PublishedByNode) -> _ModelWithMoments:
         publication = published[sender % self.settings.num_nodes]
         row = int(np.searchsorted(publication.clients, sender))
         return publication.models[row], publication.means[row], publication.variances[row]
@@ -295,7 +295,7 @@ class GossipNode:
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _summarize_merge_variances(self, merged: AveragingVarianceStatistics) -> dict[str, Any]:
+    def _report_variances_after_averaging(self, merged: AveragingVarianceStatistics) -> dict[str, Any]:
         return {
             "merged": len(merged.variance_after),
             "variance_merged": merged.variance_after.sum(axis=0).tolist(),
@@ -314,10 +314,10 @@ class GossipNode:
     def evaluate_models(
         self, clients: Ids, published: Mapping[int, ModelSum]
     ) -> tuple[dict[str, Any], dict[str, Vector]]:
-        """Evaluate the own models of some gossip clients. Return a report, and each metric with one value per client.
+        """Evaluate the models of some gossip clients. Return a report, and each metric with one value per client.
 
-        The report holds the summed squared distance of this node's models from the mean model. Node 0 also evaluates
-        the mean model.
+        The report measures consensus: it sums the squared distances of this node's models from the mean of all clients'
+        models. The first node also evaluates that mean model. `published` holds each node's sum of models.
         """
         mean = np.zeros(self.tensors.size)
         for _, part in sorted(published.items()):

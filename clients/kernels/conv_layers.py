@@ -69,7 +69,7 @@ class Dense:
     is_first: bool = False
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Return the linear layer's output and its backward function."""
+        """Apply a linear layer to a batch. Return the output and a function that runs the backward pass."""
         weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
@@ -108,7 +108,7 @@ class Relu:
     """The ReLU activation, max(x, 0)."""
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Apply ReLU, and return the output and the backward function."""
+        """Apply ReLU to a batch. Return the output and a function that runs the backward pass."""
         y = x.relu()
         return y, lambda error: aten.threshold_backward.default(error, y, 0)
 
@@ -121,7 +121,7 @@ class Dropout:
     channels: bool = False
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Apply dropout, and return the output and the backward function."""
+        """Apply dropout to a batch. Return the output and a function that runs the backward pass."""
         # PyTorch fills a mask in the order of its memory, so the mask must not inherit the order of `x`.
         mask = functional.dropout(torch.ones((*x.shape[:2], 1, 1) if self.channels else x.shape), self.p)
         return x * mask, lambda error: error * mask
@@ -143,9 +143,10 @@ class Reshape:
 
 @dataclass(frozen=True)
 class AutogradLayer:
-    """Wraps any operation without parameters as a layer, and uses autograd for its backward pass.
+    """Wraps a PyTorch operation without parameters as a network layer, and uses autograd for its backward pass.
 
-    `elementwise` says that the operation treats each entry separately, and `increasing` that it is also monotonic.
+    `elementwise` says that the operation treats each entry of its input separately. `increasing` says that such an
+    operation is monotonically increasing.
     """
 
     apply: Callable[[Tensor], Tensor]
@@ -172,7 +173,7 @@ class Pool2x2:
     mean: bool = False
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Pool the images, and return the output and the backward function."""
+        """Apply 2x2 pooling to a batch of images. Return the output and a function that runs the backward pass."""
         x = to_channels_last(x)
         if self.mean:
             return AutogradLayer(lambda x: functional.avg_pool2d(x, 2))(x, state)
@@ -201,7 +202,7 @@ class Convolution:
         return (self.stride, self.dilation, self.groups) == ((1, 1), (1, 1), 1)
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Convolve the images, and return the output and the backward function."""
+        """Convolve a batch of images. Return the output and a function that runs the backward pass."""
         x, weight = to_channels_last(x), to_channels_last(state.weights[self.weight])
 
         def backward(error: Tensor) -> Tensor:
@@ -232,7 +233,7 @@ class WinogradConvolution:
     weight: int
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Convolve the images, and return the output and the backward function."""
+        """Convolve images with Winograd's algorithm. Return the output and a function that runs the backward pass."""
         x, weight = to_channels_last(x), state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
@@ -254,17 +255,17 @@ class PooledConvolution:
     sparse: bool
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        """Convolve and pool the images, and return the output and the backward function."""
+        """Convolve and max-pool a batch of images. Return the output and a function that runs the backward pass."""
         layer = self.convolution
         x, weight = to_channels_last(x), state.weights[layer.weight]
         filters = weight.shape[0]
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
-        weight = to_channels_last(_pad_axis(weight, 0, -filters % _SIMD_WIDTH))
+        weight = to_channels_last(_zero_pad_tensor_axis(weight, 0, -filters % _SIMD_WIDTH))
         unpooled = layer.convolve(x, weight)
         y, indices = _max_pool_2x2(unpooled)
 
         def backward(error: Tensor) -> Tensor:
-            error = _pad_axis(error, 1, -filters % _SIMD_WIDTH)
+            error = _zero_pad_tensor_axis(error, 1, -filters % _SIMD_WIDTH)
             wanted = not layer.is_first, not self.sparse
             input_gradient, gradient = layer.compute_gradients(
                 _backpropagate_max_pool(error, unpooled, indices), x, weight, wanted
@@ -277,10 +278,10 @@ class PooledConvolution:
         return y[:, :filters], backward
 
     def _compute_sparse_gradient(self, error: Tensor, indices: Tensor, x: Tensor, shape: torch.Size) -> Tensor:
-        """Compute the weight gradient of a max-pooled convolution from only the input patches that produced a maximum.
+        """Compute the weight gradient of a convolution followed by max pooling, without the terms that are zero.
 
-        `embedding_bag` computes such weighted sums of selected rows. It runs once for each row of the filter, because a
-        table of patch rows stays in the cache, and a table of whole patches does not.
+        Only the input patches that produced a maximum contribute to the gradient. `embedding_bag` computes their
+        weighted sum. It is called once per filter row, so that its input is small enough for the CPU cache.
         """
         filters, channels, height, width = shape
         top_padding, side_padding = self.convolution.padding
@@ -377,7 +378,7 @@ class PoolingOfGroupedWindows:
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples
         x, strides = (
-            _ensure_memory_strides(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
+            _copy_if_strides_differ(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
             (*[size] * len(state.lane_shape), *inner),
         )
         if self.mean or not state.training:
@@ -389,7 +390,7 @@ class PoolingOfGroupedWindows:
         y, indices = _max_pool_2x2(image)
 
         def backward(error: Tensor) -> Tensor:
-            error = _ensure_memory_strides(error, strides).as_strided(y.shape, y.stride())
+            error = _copy_if_strides_differ(error, strides).as_strided(y.shape, y.stride())
             return _backpropagate_max_pool(error, image, indices).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
@@ -399,12 +400,12 @@ BATCHABLE_LAYERS = (Dense, ConvolutionBias, Relu, Reshape, AutogradLayer, Window
 """The types of layers that can train several clients in one batched operation."""
 
 
-def _ensure_memory_strides(x: Tensor, strides: tuple[int, ...]) -> Tensor:
+def _copy_if_strides_differ(x: Tensor, strides: tuple[int, ...]) -> Tensor:
     """Return the tensor `x` with the given memory strides. It is copied only if its strides differ."""
     return x if x.stride() == strides else torch.empty_strided(x.shape, strides).copy_(x)
 
 
-def _pad_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
+def _zero_pad_tensor_axis(x: Tensor, axis: int, zeros: int) -> Tensor:
     """Pad a four-dimensional tensor with zeros at the end of one axis. `zeros` is the length of the padding."""
     return functional.pad(x, (0, 0) * (3 - axis) + (0, zeros)) if zeros else x
 

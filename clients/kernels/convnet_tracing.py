@@ -78,13 +78,13 @@ _SIZE = frozenset({"size", getattr})
 
 
 class _UnsupportedModuleError(Exception):
-    """The module uses an operation that the `convolution` kernel does not support."""
+    """A model uses an operation that fedsim's fast, hand-written training of convolutional networks cannot run."""
 
 
-class _AbortTracingOnTensorUse(TorchFunctionMode):
-    """Aborts the tracing of a module if its forward pass uses a real tensor, such as a buffer, outside a layer.
+class _AbortFxTracingOnRealTensor(TorchFunctionMode):
+    """Aborts torch.fx tracing if a model's forward pass uses a real tensor, such as a buffer, outside a layer.
 
-    torch.fx does not record such an operation, so the traced layers would never update a counter or clamp a weight.
+    torch.fx does not record such an operation. The traced model would silently skip it, for example a counter update.
     """
 
     def __torch_function__(
@@ -158,11 +158,11 @@ def trace_layer_chain(module: nn.Module, input_shape: tuple[int, ...]) -> LayerC
 
 
 def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
-    """Trace a module into a sequence of layers, and check that both give the same output on the batch `x`."""
+    """Trace a module into a sequence of layers, and check that the layers reproduce its output on the batch `x`."""
     random_generators.seed_global_generators(_TRIAL_SEED)
     expected, rng_state = module(x.clone()), torch.get_rng_state()
     random_generators.seed_global_generators(_TRIAL_SEED)
-    with _AbortTracingOnTensorUse():
+    with _AbortFxTracingOnRealTensor():
         graph = trace(module)
     reader = _FxGraphTranslator(module, graph)
     if random_generators.has_used_randomness_since_seeding(
@@ -182,7 +182,7 @@ def _build_layer_chain(module: nn.Module, x: Tensor) -> LayerChain:
 
 
 def _has_pytorch_hooks(module: nn.Module) -> bool:
-    """Return whether a layer or a parameter has a PyTorch hook, which the hand-written passes would not call."""
+    """Return whether a layer or a parameter has a PyTorch hook. fedsim's own fast layers would not call the hook."""
     kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
     hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
     # fedsim's own hooks, which adapt dict inputs and outputs, leave a tensor unchanged.
@@ -225,7 +225,10 @@ class _FxGraphTranslator(fx.Interpreter):
         return result
 
     def _translate_operation(self, node: fx.Node, x: Tensor, y: Tensor) -> Iterator[Layer]:
-        """Yield the hand-written layers that implement one torch.fx operation, whose input was `x` and output `y`."""
+        """Yield the layers with hand-written backward passes that replace one operation of a torch.fx graph.
+
+        `x` and `y` are the operation's input and output on a trial batch.
+        """
         part = self.fetch_attr(str(node.target)) if node.op == "call_module" else None
         kind = node.target if part is None else type(part)
         if len(x) != len(y) or y.dtype != torch.float32 or "forward" in getattr(part, "__dict__", ()):
@@ -302,7 +305,7 @@ def _is_2x2_pooling(node: fx.Node, part: nn.Module | None, *, mean: bool) -> boo
 
 
 def _is_softmax_per_example(node: fx.Node, part: nn.Module | None, x: Tensor) -> bool:
-    """Return whether a softmax normalizes each example separately, so that batches can be joined and split freely."""
+    """Return whether a softmax layer normalizes each example separately, and not across the examples of a batch."""
     axis = _read_layer_options(node, part, dim=None)["dim"]
     return x.ndim == 2 if axis is None else bool(axis % x.ndim)
 

@@ -58,7 +58,7 @@ class ConvnetTrainingStepper:
 
     def step(self, stacked: StackedParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings) -> Tensor:
         """Take one local training step of a convolutional network for several clients. Return their batch losses."""
-        state = _create_training_step_state(stacked.weights, stacked, update, lane=batch.x.shape[:1])
+        state = _create_forward_backward_state(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
         losses, error = self._loss.compute_loss_and_gradient(logits, _NO_BIAS, batch.y, batch.example_weights)
         _run_layer_backward_passes(passes, error)
@@ -66,7 +66,7 @@ class ConvnetTrainingStepper:
         return losses
 
 
-def _create_training_step_state(
+def _create_forward_backward_state(
     weights: Sequence[Tensor], stacked: StackedParameters, update: OptimizerStepSettings, lane: tuple[int, ...] = ()
 ) -> ForwardBackwardState:
     """Create the object that holds a convolutional network's weights and gradients during one local training step.
@@ -117,7 +117,7 @@ class ConvolutionKernel(SequentialKernel):
             return super()._take_optimizer_step(stacked, update, x, y, key)
         if self._is_random:
             random_generators.seed_global_generators(key)
-        state = _create_training_step_state(self._weight_storage, stacked, update)
+        state = _create_forward_backward_state(self._weight_storage, stacked, update)
         with torch.inference_mode():
             loss = self._run_forward_and_backward(x, y, state)
             _apply_stored_gradients(state, stacked, update)
@@ -201,7 +201,7 @@ def find_convolution_speedups(module: nn.Module, input_shape: tuple[int, ...]) -
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
     """Return whether a module runs safely on channels-last images and gives the same output as on ordinary ones.
 
-    That memory format makes `view` fail, and it permutes dropout masks.
+    In the channels-last memory format, a call of `Tensor.view` can fail, and dropout drops different entries.
     """
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:

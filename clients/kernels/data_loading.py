@@ -62,7 +62,10 @@ def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
 
 
 class ReusableMatrix:
-    """A float32 buffer with `width` columns and one row per client. It is reused between rounds and grows as needed."""
+    """A float32 scratch matrix with `width` columns and one row per client, reused so that rounds need not allocate.
+
+    The matrix grows when more rows are needed.
+    """
 
     def __init__(self, width: int, device: torch.device) -> None:
         self._width = width
@@ -233,7 +236,7 @@ def iterate_lane_steps(
     # If all clients have the same batch sizes, the table of sizes has a single row.
     batch_sizes, clients_per_row = batches.batch_sizes, len(clients) if batches.batch_sizes.is_uniform else 1
     padded_size = batches.positions.shape[2]
-    parts = _split_local_steps_for_loading(source, len(batch_sizes.active_counts), len(clients) * padded_size)
+    parts = _group_steps_into_data_loading_ranges(source, len(batch_sizes.active_counts), len(clients) * padded_size)
     training = [slice(0, batch_sizes.active_counts[part.start] * clients_per_row) for part in parts]
     blocks = [_MinibatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
     for part, (x, y) in zip(parts, _load_minibatch_blocks(source, blocks, batches, augment), strict=True):
@@ -250,15 +253,17 @@ def iterate_lane_steps(
 def iterate_client_batches(
     source: ExampleSource, client: Ids, batches: Batches, row: int, augment: TrainingImageAugmenter | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the mini-batches (x, y) of one client. `row` is the client's row in `batches`, and `client` holds its ID.
+    """Yield the mini-batches (x, y) on which one client trains in a round.
 
-    Each batch is a new allocation, so that its memory alignment does not depend on the previous clients.
+    `client` is an array with the client's ID. `batches` describes the mini-batches of several clients, and `row` is
+    this client's index among them. Each batch is newly allocated, so that its memory alignment, which affects rounding,
+    does not depend on other clients.
     """
     sizes = batches.batch_sizes.get_client_batch_sizes(row)
     padded_size = batches.positions.shape[2]
     blocks = [
         _MinibatchBlock(client, slice(row, row + 1), part)
-        for part in _split_local_steps_for_loading(source, len(sizes), padded_size)
+        for part in _group_steps_into_data_loading_ranges(source, len(sizes), padded_size)
     ]
     for block, (x, y) in zip(blocks, _load_minibatch_blocks(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
@@ -274,9 +279,9 @@ def may_read_examples_randomly(source: ExampleSource) -> bool:
 
 
 class _MinibatchBlock(NamedTuple):
-    """A set of mini-batches that is loaded in one call: those of some clients for a range of local steps.
+    """The mini-batches of some clients for a range of local steps, which are loaded in one call.
 
-    `clients` holds the client IDs, and `rows` holds the clients' rows in the round's `Batches`.
+    `clients` holds the client IDs. `rows` holds these clients' indices among all clients whose batches were drawn.
     """
 
     clients: Ids
@@ -288,7 +293,7 @@ def _is_lazy_dataset(source: ExampleSource) -> bool:
     return isinstance(source, CpuExampleSource) and isinstance(source.seeded_data, LazyData)
 
 
-def _split_local_steps_for_loading(source: ExampleSource, steps: int, examples: int) -> list[slice]:
+def _group_steps_into_data_loading_ranges(source: ExampleSource, steps: int, examples: int) -> list[slice]:
     """Divide a round's local steps into ranges, so that the batches of each range can be loaded in one call.
 
     For a lazily loaded dataset, each range is a single step.
@@ -307,7 +312,7 @@ def _load_minibatch_blocks(
     if isinstance(source, CpuExampleSource) and source.seeded_data is not None:
         loaded = map(source.to_tensors, _read_examples_with_seeded_rng(source.seeded_data, blocks, batches))
     else:
-        loaded = map(partial(_gather_block_examples, source, batches), blocks)
+        loaded = map(partial(_gather_minibatch_block_examples, source, batches), blocks)
     for (clients, rows, part), (x, y) in zip(blocks, loaded, strict=True):
         if augment is None:
             yield x, y
@@ -317,7 +322,9 @@ def _load_minibatch_blocks(
             yield augment.apply(images, clients, part.start, positions, source.black_pixel).view(x.shape), y
 
 
-def _gather_block_examples(source: ExampleSource, batches: Batches, block: _MinibatchBlock) -> tuple[Tensor, Tensor]:
+def _gather_minibatch_block_examples(
+    source: ExampleSource, batches: Batches, block: _MinibatchBlock
+) -> tuple[Tensor, Tensor]:
     return source.gather_examples(
         block.clients, batches.positions[block.rows, block.steps].reshape(len(block.clients), -1)
     )

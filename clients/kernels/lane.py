@@ -122,7 +122,7 @@ class LaneKernel:
             shift = (
                 ()
                 if adjustments.shift is None
-                else self._split_into_parameter_tensors(self._reorder_client_rows_readonly(adjustments.shift, order))
+                else self._split_into_parameter_tensors(self._sort_clients_as_readonly_tensor(adjustments.shift, order))
             )
             stacked = self._load_parameters(params, optimizer_state, len(clients), order, shift)
             if adjustments.adaptive_lr is not None:
@@ -170,14 +170,17 @@ class LaneKernel:
         order: Ids | None,
         shift: tuple[Tensor, ...],
     ) -> StackedParameters:
-        """Copy the clients' starting parameters and optimizer states into reusable buffers, sorted by `order`."""
+        """Copy the clients' starting parameters and optimizer states into reusable tensors, before they train together.
+
+        `order` holds the indices that sort the clients by their number of local steps.
+        """
         flat = self._reorder_client_rows(params[None] if params.ndim == 1 else params, order)
         vectors, earlier_steps = None, None
         if optimizer_state is not None and self._num_slots:
             stored_vectors, steps = split_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
             vectors = self._reorder_client_rows(stored_vectors, order)
             if steps is not None:
-                earlier_steps = self._reorder_client_rows_readonly(steps, order)
+                earlier_steps = self._sort_clients_as_readonly_tensor(steps, order)
         starts, weights, slots = [], [], []
         # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
@@ -201,7 +204,7 @@ class LaneKernel:
             return rows if order is None else rows[as_readonly_tensor(order, self.device)]
         return copy_to_tensor(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
-    def _reorder_client_rows_readonly(self, rows: Array, order: Ids | None) -> Tensor:
+    def _sort_clients_as_readonly_tensor(self, rows: Array, order: Ids | None) -> Tensor:
         """Reorder an array with one row per client by the indices `order`, and return it as a read-only tensor.
 
         Do not use the result in a matrix product: its memory may be unaligned, which would change the rounding.

@@ -84,11 +84,10 @@ class Lane:
         )
 
     def make_updates_relative_to_global(self, result: LaneResult, adjustments: TrainingAdjustments) -> LaneResult:
-        """Convert the clients' updates, in place, from (trained model - own start) to (trained model - global model).
+        """Make clients' updates relative to the global model, if each client started training from its own model.
 
-        This applies only if the clients started from their own models.
-
-        Nothing changes if the strategy asks for updates that are relative to each client's starting point.
+        An update changes in place from (trained model - starting model) to (trained model - global model). Nothing
+        changes if the strategy asks for updates relative to the starting model.
         """
         if adjustments.start is not None and not adjustments.delta_from_start:
             result.deltas.__iadd__(adjustments.start - self.params)  # `+=` would also assign to a frozen field.
@@ -96,14 +95,15 @@ class Lane:
 
     @property
     def is_full(self) -> bool:
-        """Whether the group already has the maximum number of clients that may train together."""
+        """Whether this group of clients (lane) has the maximum number of clients that may train in one batch."""
         return len(self.clients) >= self.capacity
 
 
 class MultiPhaseKernel(ABC):
-    """Local training in several phases, such as the head and then the body in a personalization method.
+    """Runs local training that has several phases, such as training first the model's head and then its body.
 
-    An ordinary kernel runs each phase. Groups of clients can train as one batch if their `batching_key` is equal.
+    Personalization methods use this. Each phase is an ordinary local training. Two groups of clients can train as one
+    batch if their values of `batching_key` are equal.
     """
 
     batching_key: object
@@ -120,9 +120,10 @@ class MultiPhaseKernel(ABC):
 
 @dataclass(frozen=True, eq=False)
 class LaneSplitter:
-    """Splits clients into groups (lanes) of at most `capacity` clients that train together with `kernel`.
+    """Splits a round's clients into groups (lanes) of at most `capacity` clients that train in one batched operation.
 
-    `clip_norm` is the norm to which each client's update is clipped, or None.
+    `kernel` is the implementation of local training. `clip_norm` is the norm to which each client's update is clipped,
+    or None.
     """
 
     kernel: Kernel
@@ -180,9 +181,9 @@ class LaneBatcher:
 
 
 class LaneResults:
-    """The training results of several groups of clients (lanes), which are computed when they are first read.
+    """The local training results of several groups of clients (lanes). A group trains when its result is first read.
 
-    Read them in order. Reading one result may overwrite the earlier ones.
+    Read the results in order. Reading one result may overwrite the earlier ones.
     """
 
     def __init__(self, batcher: LaneBatcher, lanes: Sequence[Lane]) -> None:
@@ -333,7 +334,7 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: LaneBatcher) -> list[Lane
         np.copyto(rows, result.deltas)
         results[number] = replace(result, deltas=rows)
     for group in _group_batchable_lanes(_draw_lane_batches(lanes, by_lane)):
-        for part in _split_lanes_by_client_limit(group):
+        for part in _pack_lanes_up_to_max_clients(group):
             count = sum(len(sampled.rows) for sampled in part)
             try:
                 results |= _train_lanes_as_one_batch(
@@ -361,7 +362,7 @@ def _group_batchable_lanes(drawn: Sequence[_LaneWithMinibatches]) -> list[list[_
     return [group for kind in kinds.values() for group in kind.values()]
 
 
-def _split_lanes_by_client_limit(group: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
+def _pack_lanes_up_to_max_clients(group: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
     """Pack groups of clients (lanes) into batches, without exceeding the number of clients that may train at once."""
     parts: list[list[_LaneWithMinibatches]] = [[]]
     rows = 0
@@ -484,9 +485,9 @@ class _MultiLaneExampleSource:
         )
 
     def gather_examples(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
-        """Return training examples (x, y) for clients of several groups that train as one batch.
+        """Return training examples (x, y) for several groups of clients that train as one batch.
 
-        If the groups belong to different runs that need the same examples, these are read only once.
+        The groups may belong to different runs. Examples that several runs need are read only once.
         """
         source_indices, ids = self._source_indices[clients], self._clients[clients]
         if len(self._sources) == 1 and not self._has_several_runs:

@@ -76,14 +76,14 @@ def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: L
     unbatchable = _explain_why_model_cannot_batch(module)
     with random_generators.restoring_generators(x.device), restoring_module_tensors(module):
         random_generators.seed_global_generators(_TRIAL_SEED, x.device)
-        versions = _read_parameter_write_counters(module)
+        versions = _read_parameter_version_counters(module)
         output = _compute_and_check_model_output(model_name, module, x, y, loss, outputs)
         is_random, changed_buffers = (
             random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
             buffers.find_changed_buffers(before),
         )
         edited = [
-            name for name, version in _read_parameter_write_counters(module).items() if versions.get(name) != version
+            name for name, version in _read_parameter_version_counters(module).items() if versions.get(name) != version
         ]
         if random_generators.was_torch_generator_reseeded(_TRIAL_SEED):
             raise ScenarioError(
@@ -138,7 +138,7 @@ def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
     return None
 
 
-def _read_parameter_write_counters(module: nn.Module) -> dict[str, tuple[int, int]]:
+def _read_parameter_version_counters(module: nn.Module) -> dict[str, tuple[int, int]]:
     """Return each trainable parameter's memory address and PyTorch version counter, to detect later changes to it."""
     return {
         name: (weight.data_ptr(), weight._version) for name, weight in module.named_parameters() if weight.requires_grad
@@ -165,7 +165,7 @@ def _reject_changing_model_attributes(model_name: str, module: nn.Module, x: Ten
 def _compute_and_check_model_output(
     model_name: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int
 ) -> Tensor:
-    """Return the module's output, after checking that it fits the targets and the loss."""
+    """Return a custom model's output on a trial batch, after checking that it fits the targets and the loss."""
     try:
         with rejecting_unseeded_generators():
             output = check_model_output(module(x), model_name)

@@ -27,10 +27,10 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
         for step in range(count):
             if reader.uses_global_generators and holds_random_generator_lock():
                 pending.clear()
-                yield _read_batch_in_this_thread(read, step)
+                yield _read_batch_without_prefetching(read, step)
                 continue
             # Nothing can overlap with the first step's read.
-            ready = pending.popleft().result() if pending else _read_batch_in_this_thread(read, step)
+            ready = pending.popleft().result() if pending else _read_batch_without_prefetching(read, step)
             for later in range(step + 1 + len(pending), min(step + 1 + PREFETCH_STEPS, count)):
                 pending.append(background.submit(read, later))
             yield ready
@@ -38,7 +38,7 @@ def prefetch_batches(read: Callable[[int], Examples], count: int, reader: Exampl
         background.shutdown(wait=False, cancel_futures=True)
 
 
-def _read_batch_in_this_thread(read: Callable[[int], Examples], step: int) -> Examples:
+def _read_batch_without_prefetching(read: Callable[[int], Examples], step: int) -> Examples:
     try:
         return read(step)
     except ExampleError as error:

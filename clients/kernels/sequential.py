@@ -301,9 +301,10 @@ class SequentialKernel:
     def _compute_gradients(
         self, x: Tensor, y: Tensor, share: Tensor | None = None
     ) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return the model's mean loss on a batch and its gradients, both times `share` (for gradient accumulation).
+        """Return the model's mean loss on a batch and its gradients, both multiplied by `share`.
 
-        The gradient is None for a parameter that a custom model does not use.
+        `share` is the batch's weight in gradient accumulation. The gradient is None for a parameter that a custom model
+        does not use.
         """
         with evaluation_mode(self._running_stats_layers if len(x) == 1 else ()):
             loss = self._loss.compute_batch_mean(compute_model_output(self._module, x, self._work.precision), y)

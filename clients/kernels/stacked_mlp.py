@@ -110,10 +110,10 @@ SIMD_WIDTHS = (16, 8, 4)
 
 @dataclass(frozen=True, kw_only=True)
 class MultiLaneCrossEntropy(CrossEntropy):
-    """Cross-entropy for several groups of clients (lanes) in one batch, rounded exactly as for each group alone.
+    """The cross-entropy loss for several groups of clients (lanes) in one batch, with the same rounding as separately.
 
-    `remainder_indices` lists the examples at the end of each group that do not fill a SIMD vector of `simd_width`
-    values.
+    PyTorch processes `simd_width` examples per vector (SIMD) instruction. It may round the examples that are left over
+    at the end of a group differently. `remainder_indices` lists these examples.
     """
 
     remainder_indices: Integers
@@ -125,11 +125,12 @@ class MultiLaneCrossEntropy(CrossEntropy):
 
 
 def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
-    """Return the log-softmax of logits (classes, clients, batch), with control over floating-point rounding.
+    """Return the log-softmax of logits (classes, clients, batch), with rounding that does not depend on batching.
 
-    PyTorch's scalar code and its SIMD code may round differently. The examples in `remainder`, which are flat indices
-    into (clients, batch), use the scalar code, and all others use the SIMD code. Clients then get bitwise identical
-    results whether or not they are batched with other groups of clients.
+    PyTorch uses vector (SIMD) instructions for `simd_width` examples at a time, and scalar code for the examples that
+    are left over. The two may round differently. This function uses the scalar code for exactly the examples in
+    `remainder`, which are flat indices into (clients, batch). A group of clients then gets bitwise identical results
+    whether it trains alone or together with other groups.
     """
     classes, clients, padded_size = front.shape
     count = clients * padded_size
@@ -148,7 +149,7 @@ def log_softmax(front: Tensor, remainder: Integers, simd_width: int) -> Tensor:
 def find_examples_outside_simd_vectors(lanes: Integers, padded_size: int, simd_width: int) -> Integers:
     """Find the examples whose softmax PyTorch computes with scalar code, because they do not fill a SIMD vector.
 
-    Return them as flat indices into (clients, batch), for several groups of clients (lanes) in one batch.
+    Several groups of clients (lanes) share one batch, and the result holds flat indices into (clients, batch).
 
     These are the last (clients * padded_size) mod `simd_width` examples of a lane, where `padded_size` is the batch
     size. `lanes` gives the lane of each client. A lane's clients must be in order, but need not be adjacent.
@@ -173,24 +174,25 @@ def detect_simd_width() -> int | None:
 
     Groups of clients can only be joined into one batch with unchanged rounding if this width is known.
     """
-    return next((width for width in SIMD_WIDTHS if _matches_softmax_simd_width(width)), None)
+    return next((width for width in SIMD_WIDTHS if _is_simd_width_of_torch_softmax(width)), None)
 
 
-def _matches_softmax_simd_width(width: int) -> bool:
-    """Return whether PyTorch's softmax appears to process `width` floats per SIMD instruction.
+def _is_simd_width_of_torch_softmax(width: int) -> bool:
+    """Return whether PyTorch's softmax appears to process `width` floats per vector (SIMD) instruction.
 
-    The test joins groups of random logits, and checks that the result is bitwise identical to that of each group.
+    The test computes the softmax of several random arrays, both separately and concatenated under the assumption of
+    this width. The width is accepted if the results are bitwise identical.
     """
     generator = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
-        if not _is_joined_softmax_same_as_separate(
+        if not _is_softmax_unchanged_by_batching(
             torch.randn((classes, sum(sizes), 1), generator=generator).mul_(3), sizes, width
         ):
             return False
     return True
 
 
-def _is_joined_softmax_same_as_separate(front: Tensor, sizes: Sequence[int], width: int) -> bool:
+def _is_softmax_unchanged_by_batching(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     joined = log_softmax(front, find_examples_outside_simd_vectors(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)

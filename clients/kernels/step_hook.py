@@ -30,10 +30,11 @@ def call_step_hook(
     update: OptimizerStepSettings,
     differentiate: GradientFunction,
 ) -> Tensor | None:
-    """Call an `on_step` hook before a local step of several clients, and apply the gradients that it returns.
+    """Call an `on_step` hook, which can replace the gradients of several clients' next local training step.
 
-    If the hook returns gradients, take the step with them, and return each client's loss at the first point where the
-    hook computed a gradient. Otherwise return None, and the caller takes its usual step.
+    If the hook returns gradients, take the optimizer step with them, and return each client's batch loss. A hook may
+    evaluate the loss several times, and its first evaluation is the one returned. If the hook returns no gradients,
+    return None, and the caller takes its usual step.
     """
     losses: list[Tensor] = []
 
@@ -77,9 +78,9 @@ class _GradientRecorder(StackedParameters):
 
 @dataclass(frozen=True)
 class TrainingStepWithHook:
-    """Wraps the step function of batched training so that an `on_step` hook runs before each local step.
+    """Runs an `on_step` hook, which can replace the gradients, before each local step of clients that train together.
 
-    Batched training sorts the clients. `order` holds the original position of each sorted client.
+    The clients are sorted by their number of steps during training. `order` holds each client's index before sorting.
     """
 
     kernel_step: Callable[[StackedParameters, LocalStepMinibatches, OptimizerStepSettings], Tensor]

@@ -37,7 +37,7 @@ class OptimizerStepSettings:
     rate_factor : the strategy's multiplier for the round's learning rates.
     frozen : the indices of the tensors that do not train.
     private : the indices of the tensors that stay on the client, to which no proximal term applies.
-    decay : this multiple of the weights is added to each gradient together with a drift correction.
+    decay : a drift correction's weight decay. The correction adds decay * weights to each gradient.
     """
 
     work: LocalTrainingConfig
@@ -98,7 +98,7 @@ class OptimizerStepSettings:
         )
 
     def for_step(self, number: int) -> OptimizerStepSettings:
-        """Return the optimizer settings for local step `number` of the same round, with its learning rate."""
+        """Return these optimizer settings with the learning rate of the round's local step `number`."""
         if self.is_same_each_step:
             return self
         return replace(self, step_number=number, rate=self.work.get_lr(self.round, number) * self.rate_factor)

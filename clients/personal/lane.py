@@ -74,7 +74,7 @@ class TrainingLane:
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
-        before = self._copy_previous_phase_result()
+        before = self._copy_updates_of_earlier_phases()
         result = self._run(
             TrainingPhase(
                 start=self._compute_current_client_models(),
@@ -109,12 +109,16 @@ class TrainingLane:
 
         This model is not sent to the server.
         """
-        self._copy_previous_phase_result()
+        self._copy_updates_of_earlier_phases()
         start, num_buffers = (
             self._device.move_array(start.astype(np.float32, copy=False)),
             self._personal_buffers.shape[1],
         )
-        shift = self._compute_proximal_offset(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
+        shift = (
+            self._compute_proximal_gradient_constant(start if anchor is None else anchor, proximal_mu)
+            if proximal_mu
+            else None
+        )
         result = self._run(
             TrainingPhase(
                 start=_append_buffers_to_parameters(
@@ -160,7 +164,7 @@ class TrainingLane:
         shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, optimizer_state=None)
         return shared, {**self.state, PRIVATE_TENSORS: private, PERSONAL_BUFFERS: personal_buffers}
 
-    def _compute_proximal_offset(self, anchor: Rows, proximal_mu: float) -> Rows:
+    def _compute_proximal_gradient_constant(self, anchor: Rows, proximal_mu: float) -> Rows:
         """Return -proximal_mu * anchor, the constant part of the proximal gradient proximal_mu * (weights - anchor).
 
         The term pulls a client's weights toward the model `anchor`, as in Ditto.
@@ -170,7 +174,7 @@ class TrainingLane:
         shift = self._device.move_array((-proximal_mu * rows).astype(np.float32, copy=False))
         return np.broadcast_to(shift, (self._count, self._size))
 
-    def _copy_previous_phase_result(self) -> LaneResult | None:
+    def _copy_updates_of_earlier_phases(self) -> LaneResult | None:
         """Copy the clients' updates from the personalization phases so far, before the next phase overwrites them."""
         if self._result is not None:
             self._result = replace(self._result, deltas=self._result.deltas.copy())

@@ -225,7 +225,7 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
         """
         assert optimizer_state is None, "only gossip keeps optimizer states, and gossip is not personalized"
         run = partial(
-            self._phases.train, clients, round, self._pad_adjustments_to_full_model(adjustments), custom_inputs
+            self._phases.train, clients, round, self._pad_strategy_vectors_to_full_model(adjustments), custom_inputs
         )
         return self._run_personalization_method(run, params, self._read_personal_states(clients)[0], round)
 
@@ -249,7 +249,10 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             shapes = [(len(lane.clients), self.layout.total_size) for lane in lanes]
             starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
         run = partial(
-            self._phases.train_together, lanes, [*map(self._pad_adjustments_to_full_model, lane_adjustments)], batcher
+            self._phases.train_together,
+            lanes,
+            [*map(self._pad_strategy_vectors_to_full_model, lane_adjustments)],
+            batcher,
         )
         result = self._run_personalization_method(run, starts, states, lanes[0].round)
         return [result.select_clients(rows) for rows in list_row_slices_per_lane(lanes)]
@@ -310,8 +313,8 @@ class PersonalTrainer(Trainer, MultiPhaseKernel):
             return model
         return self._assemble_full_client_models(shared, private)
 
-    def _pad_adjustments_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
-        """Pad a strategy's changes to local training, such as a drift correction, with zeros for unshared tensors."""
+    def _pad_strategy_vectors_to_full_model(self, adjustments: TrainingAdjustments) -> TrainingAdjustments:
+        """Pad a strategy's training vectors, such as a drift correction, with zeros for tensors that are not shared."""
 
         def pad(rows: Rows) -> Rows:
             whole = np.zeros((*rows.shape[:-1], self.segments.full_layout.size), rows.dtype, like=rows)

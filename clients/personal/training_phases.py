@@ -22,7 +22,8 @@ from fedsim.core.personal import override_epochs_or_steps
 def derive_batch_seed(seed: int, batches: str | None) -> int:
     """Return the seed for the mini-batches of one training phase of a personalization method.
 
-    Each name in `batches` gives a different seed. If `batches` is None, the result is the run's own seed.
+    `batches` is a label that the method chooses. Phases with different labels train on different mini-batches. If
+    `batches` is None, the result is the run's own seed.
     """
     return (
         seed if batches is None else rng.derive_rng_key(seed, f"personal.{batches}") >> 65
@@ -38,10 +39,10 @@ class TrainingPhase:
     start : the flat starting model of all clients, or one row per client.
     is_copy : whether the phase trains a second, personal model. The strategy's corrections do not apply to it.
     epochs, steps : the length of the phase. If both are None, it is as long as ordinary local training.
-    batches : a name that seeds separate mini-batches for the phase, or None for the round's usual ones.
+    batches : a label from which the seed of the phase's mini-batches is derived. None uses the round's usual batches.
     frozen : the indices of the tensors that do not train.
     on_step : a hook that is called before each local step.
-    shift, decay : shift + decay * weights is added to every gradient.
+    shift, decay : the coefficients of a regularizer, which adds shift + decay * weights to every gradient.
     """
 
     start: Rows
@@ -55,9 +56,9 @@ class TrainingPhase:
     decay: float = 0.0
 
     def merge_with_strategy_adjustments(self, adjustments: TrainingAdjustments, rows: slice) -> TrainingAdjustments:
-        """Combine the settings of a personalization phase with the strategy's changes to local training.
+        """Combine the settings of a personalization phase, such as frozen layers, with the strategy's training options.
 
-        `rows` selects the clients.
+        `adjustments` holds these options, such as a drift correction, for the clients in the slice `rows`.
         """
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
