@@ -23,8 +23,8 @@ def _get_dtype_name(dtype: np.dtype[Any]) -> str:
 class ArrayView(Array):
     """A Flower `Array` that wraps a NumPy array without copying it.
 
-    Nothing is serialized within a process, or on Ray, which sends NumPy buffers out of band. Flower's own transports
-    read `data` and get the usual `.npy` bytes.
+    The array is not serialized within a process, nor on Ray, which transfers NumPy buffers directly. When Flower itself
+    sends the array, it reads the property `data`, which returns the usual `.npy` bytes.
     """
 
     def __init__(self, values: npt.NDArray[Any]) -> None:

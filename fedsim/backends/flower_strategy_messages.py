@@ -29,8 +29,9 @@ def params_to_named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
 class TrainInstruction:
     """The training request that a built-in Flower strategy sends to a client.
 
-    `params` is the flat vector of the model's parameters, followed by its buffers. `proximal_mu` comes from FedProx,
-    and `clipping_norm` from the privacy wrappers that clip on the client side.
+    `params` is the flat vector of the model's parameters, followed by the model's buffers. `proximal_mu` is the
+    coefficient of FedProx's proximal term. `clipping_norm` is the norm to which the client clips its update; Flower's
+    differential privacy wrappers set it.
     """
 
     round: int

@@ -27,7 +27,10 @@ from fedsim.system.remote_folder import call_node_with_remote_checkpoint
 
 
 class GossipHost:
-    """Trains, averages and evaluates the gossip clients that are assigned to one process."""
+    """Runs one process's share of the clients in decentralized (gossip) training.
+
+    It trains each client's model, averages the model with the neighbors' models, and evaluates it.
+    """
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         reproducible_numerics.set_reproducible_numerics(plan.device)
@@ -90,9 +93,10 @@ class GossipHost:
         return encode_node_command(action, {"node": node.index, **values}, **vectors), publication
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on this process's gossip nodes, and return the results by node.
+        """Call a method on this process's nodes (groups of clients) in decentralized training.
 
-        `arguments` maps each node to its arguments. Nodes without an entry are skipped.
+        `arguments` maps each node to the arguments of its call. Nodes without an entry are skipped. Return the results
+        by node.
         """
         return {
             i: call_node_with_remote_checkpoint(node, method, arguments[i])

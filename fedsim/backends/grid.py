@@ -37,7 +37,8 @@ RoundWork = Mapping[int, Task] | Sequence[Message]
 class PendingTasks:
     """A handle for a round's training tasks after they were sent. Pass it to `NodeGrid.collect` to get the replies.
 
-    `tasks` is None if the work was sent as Flower messages, whose ids are in `ids`.
+    The field `tasks` holds the tasks. If the work was sent as Flower messages instead, `tasks` is None, and the field
+    `ids` holds the message ids.
     """
 
     ids: Sequence[str] = ()
@@ -216,8 +217,9 @@ class NodeGrid(FixedNodeSetGrid):
     def check_client_state_not_lost(self, method: str) -> None:
         """Raise HostLostError if a worker process died and the state of its clients has not been restored yet.
 
-        This keeps a checkpoint from being saved with incomplete state. `method` is the node method that is about to be
-        called; `restore` is always allowed.
+        The check runs before each remote call to the workers, so that no checkpoint is saved with incomplete state.
+        `method` is the name of the method to be called. The method `restore`, which reloads the state, is always
+        allowed.
         """
         if self.has_lost_state and method != "restore":
             raise HostLostError(
@@ -226,9 +228,10 @@ class NodeGrid(FixedNodeSetGrid):
             )
 
     def recompute_stored_update_sum(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Recompute the weighted sum of all clients' stored updates, to check the server's running sum.
+        """Recompute the weighted sum of the clients' stored last updates, to verify the server's running sum.
 
-        `name` selects which of a client's stored vectors is summed. The nodes' partial sums are added in node order.
+        A client may store several vectors between rounds, and `name` selects the vector to sum. Each node (group of
+        clients) computes a partial sum, and the partial sums are added in node order.
         """
         parts = self.call_nodes("sum_stored_vectors", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])

@@ -14,10 +14,11 @@ WAIT_NOTICE_S = 10.0
 
 
 class HeartbeatTimer:
-    """Measures the time since a worker process last sent a heartbeat to the driver (the main process).
+    """Measures the time since a worker process last sent a heartbeat to the main process, to detect frozen workers.
 
-    A long gap between two checks counts only as one heartbeat interval. The driver did not run during that gap, for
-    example because the job was suspended or the machine was swapping, so the host may not have run either.
+    The main process may itself be paused, for example because the job is suspended or the machine is swapping. The
+    worker may then have been paused too. A long pause between two checks therefore counts as only one heartbeat
+    interval.
     """
 
     def __init__(self) -> None:

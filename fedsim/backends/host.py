@@ -169,7 +169,10 @@ class Host:
         return {name: create(path, name=name) for name, path in paths.items()}
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:
-        """Handle one Flower message: a fedsim task, or an instruction from one of Flower's built-in strategies."""
+        """Run the training request in one Flower message from the server, and return the reply.
+
+        The request is either a fedsim training task or an instruction from one of Flower's built-in strategies.
+        """
         # Imported here, because worker processes that get only tasks never need to load Flower.
         from fedsim.backends import records
 
@@ -180,7 +183,7 @@ class Host:
     def _handle_flower_instruction(self, client: int, content: RecordDict) -> RecordDict:
         """Train one client for a built-in Flower strategy, and return its trained model or a failure report.
 
-        With these strategies, each node holds exactly one client, which has the same number.
+        These strategies treat each Flower node as one client, so the client's id equals the number of the node.
         """
         from fedsim.backends import flower_strategy_messages
         from fedsim.backends.flower.app_training import ClientAppTraining
@@ -247,10 +250,13 @@ class Host:
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[PublishedModels] = ()
     ) -> tuple[list[Any], float, PublishedModels]:
-        """Train this process's clients for one round. Return (replies, seconds taken, models to share for gossip).
+        """Train this process's clients for one round.
 
-        `calls` holds (node, request) pairs, which run in node order. A `Task` is answered with a `Reply`, and a Flower
-        `RecordDict` with another `RecordDict`. The models to share are always empty here; only `GossipHost` has any.
+        `calls` holds pairs of a node (group of clients) and the server's request to that node. The requests run in node
+        order. A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
+
+        Return the replies, the seconds taken, and an empty collection. In decentralized training, `GossipHost` uses
+        that third value for the models that it shares with other processes.
         """
         began = perf_counter()
         calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.

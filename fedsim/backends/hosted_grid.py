@@ -52,9 +52,10 @@ class HostJob:
     reference: Any = None
 
     def list_tasks_with_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """Return each training task in a worker's job, paired with the ids of the clients that the task trains.
+        """List the training tasks that a worker process runs in one round, each with the ids of its clients.
 
-        A task is given as its item of `calls`. Messages of Flower's built-in strategies are skipped.
+        Return pairs ((node, task, ...), client ids), where the node is the group of clients that receives the task.
+        Messages of Flower's built-in strategies are skipped.
         """
         return [(call, records.read_task_clients(call[1])) for call in self.calls if records.is_training_task(call[1])]
 
@@ -136,11 +137,11 @@ class WorkerPoolGrid(NodeGrid):
 
     Parameters
     ----------
-    timeout_s : the value of `client.timeout_s`.
+    timeout_s : the time limit in seconds for training one client (`client.timeout_s`), or None.
     costs : the predicted cost of each node, used to assign nodes to hosts.
-    hosts : the number of hosts shared by the nodes that are in none of the `classes`.
-    resources : the resources that each of these hosts reserves.
-    classes : groups of nodes that have their own hosts.
+    hosts : the number of general-purpose hosts. They train all nodes that have no dedicated hosts.
+    resources : the Ray resources that each general-purpose host reserves.
+    classes : the groups of nodes that have dedicated hosts, from `engine.classes`.
     stateful : whether hosts store client state. If so, nodes never move and a lost host's work cannot simply be
         retried.
     predict : predicts the cost of a node's task. If given and hosts are stateless, nodes are reassigned every round.
@@ -220,9 +221,10 @@ class WorkerPoolGrid(NodeGrid):
         """
 
     def unpack_host_reply(self, job: HostJob, answer: Any) -> Any:
-        """Unpack what a worker process returned for a round: (node replies, training seconds, models for gossip).
+        """Unpack the result of one training round that a worker process returned.
 
-        Raise LostError if the result cannot be read.
+        Return the replies of the worker's nodes (groups of clients), the training time in seconds, and the client
+        models that other workers need for gossip. Raise LostError if the result cannot be read.
         """
         return answer
 
@@ -287,7 +289,10 @@ class WorkerPoolGrid(NodeGrid):
             job.calls = [(node, records.mark_clients_failed(task, crashed), *more) for node, task, *more in job.calls]
 
     def gather_replies(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Wait for the replies of all worker processes. If a worker without client state is lost, retry its job."""
+        """Wait for the training replies of all worker processes.
+
+        If a worker dies, its work is sent again, provided that the worker stored no client state between rounds.
+        """
         contents: dict[str, RecordDict] = {}
         seconds: dict[str, float] = {}
         published: list[Any] = []
@@ -319,9 +324,10 @@ class WorkerPoolGrid(NodeGrid):
                 job.reference = self.send_job(job)
 
     def _compute_job_time_limit(self, job: HostJob) -> float | None:
-        """Return the time limit of a job in seconds, or None without `client.timeout_s`.
+        """Return how many seconds a worker process may take to train its clients in one round.
 
-        The limit leaves the worker enough time to time out slow clients itself: first in batches, then one by one.
+        Return None (no limit) if `client.timeout_s` is not set. The limit is generous, so that the worker has time to
+        find slow clients itself. The worker first trains the clients in batches, and after a timeout one by one.
         """
         if self.timeout_s is None or not job.list_tasks_with_clients():
             return None
@@ -362,7 +368,7 @@ class WorkerPoolGrid(NodeGrid):
             self._crashed.setdefault(job.round, {}).update(culprits)
 
     def _find_crashing_clients(self, job: HostJob) -> dict[int, tuple[str, str]]:
-        """Train a job's clients one by one as a trial, and return those that crash the worker process or time out."""
+        """Find the clients that crash a worker process or time out, by training the worker's clients one at a time."""
         culprits: dict[int, tuple[str, str]] = {}
         limit = None if self.timeout_s is None else TIMEOUT_MARGIN_S + self.timeout_s
         for call, clients in job.list_tasks_with_clients():
@@ -401,9 +407,9 @@ class WorkerPoolGrid(NodeGrid):
         self._lost.clear()
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes in all worker processes in parallel, and return the results by node.
+        """Call a method on the nodes (groups of clients) of all workers in parallel. Return the results by node.
 
-        If a worker without client state is lost, it is replaced and the call is retried.
+        If a worker dies, it is replaced and the call is retried, provided that the worker stored no client state.
         """
         self.check_client_state_not_lost(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_by_host]

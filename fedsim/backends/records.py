@@ -38,9 +38,10 @@ def build_model_record(params_record: ArrayRecord, order: ClientInstructions) ->
 
 
 def build_model_versions_record(task: Task) -> ArrayRecord:
-    """Return a Flower record with all versions of the global model that asynchronous clients are training from.
+    """Return a Flower record with the versions of the global model that clients need in asynchronous training.
 
-    The record also holds the other vectors that were sent with each version.
+    Clients start at different times, so they train from different versions. The record also holds any vectors that the
+    strategy sent to the clients together with each version.
     """
     assert task.buffered is not None
     versions = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
@@ -120,9 +121,10 @@ def read_task_clients(request: Task | RecordDict) -> npt.NDArray[np.int64]:
 
 
 def mark_clients_failed(request: Task | RecordDict, failures: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
-    """Return a copy of a task that marks clients as failed, so that they are not trained again.
+    """Return a copy of a training task that marks some clients as failed, so that a retry does not train them.
 
-    `failures` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
+    `failures` maps each failed client's id to the kind of failure and its error message. If the input is not a fedsim
+    training task but another Flower message, it is returned unchanged.
     """
     if not is_training_task(request):
         return request
@@ -208,8 +210,9 @@ def decode_reply(content: RecordDict) -> Reply:
 def _read_task_header_and_arrays(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
     """Return the JSON header and the arrays of a training task that is encoded as Flower records.
 
-    The first array holds the client ids (int64 viewed as float64), and the others hold the aggregation coefficients.
-    The header and the arrays use only two entries of the record, because Flower checks the type of every entry.
+    The first array holds the client ids (int64 viewed as float64). The other arrays hold the clients' weights in the
+    sums that the server requests. All arrays are packed into one entry of the record and the header into another,
+    because Flower spends time on checking the type of every entry.
     """
     config_record: Any = content[TASK]
     header: dict[str, Any] = json.loads(config_record[HEADER])
@@ -269,7 +272,7 @@ def decode_remote_call_values(content: RecordDict) -> list[Any]:
 
 
 def count_message_bytes(content: RecordDict) -> int:
-    """Return the size in bytes of the values in a message's config records."""
+    """Return the total size in bytes of the values in a Flower message's `ConfigRecord` objects."""
     return sum(
         len(value) if isinstance(value, bytes | str) else 8
         for record in content.config_records.values()

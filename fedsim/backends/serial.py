@@ -63,7 +63,7 @@ class SerialGrid(NodeGrid):
         return dict(zip(ordered, contents, strict=True))
 
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method on the given nodes, one after the other, and return the results by node."""
+        """Call a method on the given nodes (groups of clients), one after the other, and return the results by node."""
         results: dict[int, Any] = self.host.call_nodes(method, arguments)
         return results
 

@@ -28,7 +28,8 @@ class ClientScores:
     ----------
     metric : the name of the task metric.
     clients : (M,) the clients' ids.
-    values : for each evaluated kind of model (`client`, `personal` or `last_seen`), the metric's values (M,).
+    values : the metric's values (M,) for each kind of model. The kinds are `client` (the global model), `personal`
+        (the client's personalized model) and `last_seen` (the model that the client last trained).
     included : for each kind of model, a mask (M,) of the clients that are included in its statistics.
     rounds_absent : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client
         that never took part.
@@ -43,14 +44,15 @@ class ClientScores:
     probabilities: Vector | None
 
     def get_scores_of_included_clients(self, kind: str) -> Vector:
-        """Return the score of each client, with NaN for the clients that are excluded from the summary statistics.
+        """Return each client's evaluation score, with NaN for the clients that the summary statistics leave out.
 
-        `kind` selects the evaluated model: `client` (the global model), `personal` or `last_seen`.
+        `kind` selects the evaluated model: `client` for the global model, `personal` for the client's personalized
+        model, or `last_seen` for the model that the client last trained.
         """
         return np.where(self.included[kind], self.values[kind], np.nan)
 
     def to_vectors(self) -> Vectors:
-        """Return the scores as named arrays for the database. They are float32, because there may be many clients."""
+        """Return the clients' evaluation scores as named arrays for the results database, in float32 to save space."""
         arrays = {f"{PREFIX}{kind}_{self.metric}": self.get_scores_of_included_clients(kind) for kind in self.values}
         arrays |= {ABSENCE: self.rounds_absent} | (
             {} if self.probabilities is None else {PROBABILITY: self.probabilities}

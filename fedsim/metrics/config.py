@@ -96,7 +96,10 @@ class MetricsConfig:
     """Additional destinations for metrics, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an invalid database or service address, and for a token without a service."""
+        """Validate the scenario's `metrics` section, and yield a (key, error message) pair for each invalid setting.
+
+        The addresses of the database and of the service must be valid, and `token_env` requires `service`.
+        """
         if self.store is not None:
             from fedsim.metrics.address import parse_store_address
 

@@ -44,7 +44,10 @@ def event_from_json(text: str | bytes) -> Event:
 
 
 def event_from_dict(content: Any) -> Event:
-    """Build an event from a decoded JSON object, which is modified in place. Raises ValueError if it is invalid."""
+    """Build a run event, such as `RoundDone`, from a dict that was decoded from JSON.
+
+    The dict is modified in place. Raise ValueError if the dict is not a valid event.
+    """
     kind = EVENT_TYPES.get(str(content.pop("event", ""))) if isinstance(content, dict) else None
     if kind is None:
         raise ValueError(f"the JSON value is not an event; its key 'event' must be one of {' | '.join(EVENT_TYPES)}")

@@ -122,8 +122,8 @@ class Evaluated:
 class Notice:
     """The event that a run emits when something unexpected happens, such as a client's crash or a lost worker process.
 
-    A notice is identified by all fields except `text` and `wall_time`. A rollback discards the notices about clients in
-    the rounds that it undoes. Other notices are kept.
+    Two notices count as duplicates if they differ only in `text` and `wall_time`. When a run returns to a checkpoint,
+    the notices about individual clients in later rounds are discarded. All other notices are kept.
 
     Attributes
     ----------

@@ -140,7 +140,7 @@ class Metric:
     unit : "1" for a dimensionless number. "norm" and "norm^2" are lengths in parameter space.
     meaning : the description in the metrics reference.
     better : "higher", "lower", or None if neither is better.
-    when : the conditions (see `FACTS`) that must all hold for a run to report the metric.
+    when : the features that a run must use to report the metric, such as a virtual clock. `FACTS` lists them.
     column : whether the metric is a column of rounds.csv.
     tagged : whether the metric has several values per round, each reported as `<name>.<tag>`.
     reproducible : False if two runs of the same scenario may give different values, as for wall-clock times.
@@ -208,7 +208,10 @@ def define_multi_valued_metric(
     most: float = inf,
     title: str = "",
 ) -> Metric:
-    """Define a metric with several values per round, each reported as `<name>.<tag>`, for example one per strategy."""
+    """Define a metric that has several values per round, for example one value per strategy.
+
+    Each value is reported under the metric's name plus a suffix, such as `probe_variance.fedvarp`.
+    """
     return Metric(name, unit, meaning, better, when, column=False, tagged=True, signed=signed, most=most, title=title)
 
 
@@ -226,7 +229,7 @@ def define_test_metric(metric: TaskMetric) -> Metric:
 
 
 @lru_cache(maxsize=64)
-def _define_client_statistics(
+def _define_client_summary_metrics(
     name: str, unit: str, better: MetricDirection | None, signed: bool, most: float
 ) -> tuple[Metric, ...]:
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
@@ -266,13 +269,16 @@ def define_per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
 
     There is one set each for the global model, the personal models, and the models that the clients last trained.
     """
-    return _define_client_statistics(
+    return _define_client_summary_metrics(
         metric.name, metric.unit, metric.better, metric.can_be_negative, metric.largest_possible_value
     )
 
 
 def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Define the metrics that report a task metric, such as accuracy, for each cluster's model."""
+    """Define the metrics of clustered federated learning, in which each group of clients has its own model.
+
+    They report a task metric, such as accuracy, separately for each group's model.
+    """
     name, label = metric.name, metric.name.replace("_", " ")
     client_meaning = f"{name} of each cluster's model on its clients' own examples: mean over clients"
     variants = (

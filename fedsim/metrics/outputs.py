@@ -20,17 +20,20 @@ RUN_INFO_FILE = ".run.json"
 
 
 class FoldersAtRunStart(NamedTuple):
-    """The working directory and the run folder at the start of a run, both absolute."""
+    """The absolute paths of the working directory and the run folder, as they were when a run started.
+
+    They are used to resolve the run's relative output paths later, even after the run folder has moved.
+    """
 
     working: str
     run: str
 
     @classmethod
     def read(cls, run_folder: Path, home: Path | None = None) -> FoldersAtRunStart:
-        """Read the working directory and the run folder that were recorded when the run started.
+        """Read the paths of the working directory and the run folder that were recorded when a run started.
 
-        If there is no record, return the current ones. `home` is the final location of the run folder, if the run is
-        being written somewhere else.
+        If nothing was recorded, return the current working directory and `run_folder`. If `run_folder` is temporary and
+        will be moved after the run, pass its destination as `home`, which is then returned in its place.
         """
         try:
             working, run = json.loads((run_folder / RUN_INFO_FILE).read_text(encoding="utf-8"))["began"]
@@ -61,8 +64,8 @@ def locate_moved_output_path(path: Path, before: str, run_folder: Path) -> Path:
 def resolve_run_database_address(run_folder: Path, given: str | None, home: Path | None = None) -> str:
     """Return the address of a run's results database: an absolute file path or the URL of a server.
 
-    `given` is the scenario's `metrics.store`. If it is None, the database is `fedsim.db` in the folder `home` or next
-    to the run folder.
+    `given` is the address from the scenario key `metrics.store`. If that key is not set, the database is the file
+    `fedsim.db` in a default folder. The default folder is `home` if given, and otherwise the run folder's parent.
     """
     from fedsim.metrics.address import get_sqlite_file, parse_store_address
 

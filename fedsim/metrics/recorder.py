@@ -57,19 +57,20 @@ class Recorder:
         self.emit(RolledBack(run=run, round=round))
 
     def flush(self, timeout_s: float = 5.0) -> bool:
-        """Wait until every sink has processed all events so far. The database has then stored them durably.
+        """Wait until every sink (destination for metrics) has processed all events that the run has emitted so far.
 
-        Call this before committing a checkpoint, because a resumed run does not emit the earlier events again. Returns
-        False if a sink did not finish in time.
+        The database has then stored the events durably. Call this before committing a checkpoint, because a resumed run
+        does not emit the earlier events again. Return False if a sink did not finish in time.
         """
         deadline = time.monotonic() + timeout_s
         barriers = [thread.add_flush_marker() for thread in self._threads]
         return all(barrier.wait(max(0.0, deadline - time.monotonic())) for barrier in barriers)
 
     def close(self, timeout_s: float = 10.0) -> bool:
-        """Deliver the remaining events and close the sinks. Returns False if a sink hung. May be called twice.
+        """Deliver a run's remaining metric events to the sinks (destinations for metrics), and close the sinks.
 
-        The wait for each sink lasts at most `timeout_s` or the sink's own `patience_s`, whichever is longer.
+        Return False if a sink did not finish in time. The time limit for each sink is `timeout_s` seconds, or the
+        sink's attribute `patience_s` if that is longer. It is safe to call this method twice.
         """
         began = time.monotonic()
         for thread in self._threads:
@@ -78,7 +79,7 @@ class Recorder:
         return all([*(thread.join(began + max(timeout_s, thread.patience_s)) for thread in self._threads)])
 
 
-class _EndOfQueue:
+class _EndOfEventQueue:
     """A queue item that signals the background thread of a metrics sink to stop, because no events follow."""
 
 
@@ -87,7 +88,7 @@ class _SinkThread:
 
     def __init__(self, sink: Sink) -> None:
         self._sink, self.patience_s = sink, sink.patience_s
-        self._queue: queue.SimpleQueue[Event | threading.Event | _EndOfQueue] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[Event | threading.Event | _EndOfEventQueue] = queue.SimpleQueue()
         self._wake_up = threading.Event()
         self._batch: list[Event] = []
         self._disabled = False
@@ -114,7 +115,7 @@ class _SinkThread:
     def stop(self) -> None:
         if not self._stopped:
             self._stopped = True
-            self._queue.put(_EndOfQueue())
+            self._queue.put(_EndOfEventQueue())
             self._wake_up.set()
 
     def join(self, deadline: float) -> bool:
@@ -124,7 +125,7 @@ class _SinkThread:
         # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
         undelivered = [
             *self._batch,
-            *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _EndOfQueue)),
+            *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _EndOfEventQueue)),
         ]
         log.warning(
             "%s did not finish in time; %d events were not delivered to it", self._sink.display_name, len(undelivered)
@@ -137,19 +138,19 @@ class _SinkThread:
         while True:
             items = self._wait_for_event_batch()
             # Stored on `self`, so that `join` can rescue the batch if the sink hangs.
-            self._batch = [item for item in items if not isinstance(item, threading.Event | _EndOfQueue)]
+            self._batch = [item for item in items if not isinstance(item, threading.Event | _EndOfEventQueue)]
             if self._batch:
                 self._call_or_disable_sink(lambda: self._sink.write(self._batch))
                 self._batch = []
             for item in items:
                 if isinstance(item, threading.Event):  # Release barriers only after the write; `flush` relies on this.
                     item.set()
-            if any(isinstance(item, _EndOfQueue) for item in items):
+            if any(isinstance(item, _EndOfEventQueue) for item in items):
                 break
             self._call_or_disable_sink(self._sink.tick)
         self._call_or_disable_sink(self._sink.close)
 
-    def _wait_for_event_batch(self) -> list[Event | threading.Event | _EndOfQueue]:
+    def _wait_for_event_batch(self) -> list[Event | threading.Event | _EndOfEventQueue]:
         """Wait for the next metric event in the queue, wait briefly for more, and return them as one batch.
 
         Batching lets the sink's thread wake up less often.
@@ -158,7 +159,7 @@ class _SinkThread:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:
             return []
-        if not isinstance(first, threading.Event | _EndOfQueue):  # Do not delay a caller of `flush` or `close`.
+        if not isinstance(first, threading.Event | _EndOfEventQueue):  # Do not delay a caller of `flush` or `close`.
             self._wake_up.wait(self._sink.interval_s)
         self._wake_up.clear()
         return [first, *_drain_queue(self._queue)]
@@ -179,8 +180,8 @@ class _SinkThread:
 
 
 def _drain_queue(
-    source: queue.SimpleQueue[Event | threading.Event | _EndOfQueue],
-) -> list[Event | threading.Event | _EndOfQueue]:
+    source: queue.SimpleQueue[Event | threading.Event | _EndOfEventQueue],
+) -> list[Event | threading.Event | _EndOfEventQueue]:
     items = []
     while True:
         try:

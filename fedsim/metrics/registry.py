@@ -39,7 +39,8 @@ def register(metric: Metric) -> Metric:
 
     Parameters
     ----------
-    metric : the metric's definition. If it has an `of` function, fedsim calls that function after each round.
+    metric : the metric's definition. If its field `of` holds a function, fedsim calls that function after each round
+        to compute the metric's value.
 
     Returns
     -------

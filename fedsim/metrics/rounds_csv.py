@@ -191,7 +191,7 @@ def read_rows(path: Path) -> list[dict[str, str]]:
 
 
 def _are_cells_numeric(cells: Iterable[str]) -> bool:
-    """Return whether all cells of a row are empty or numbers."""
+    """Return whether every cell in a row of rounds.csv is either empty or a number."""
     try:
         list(map(float, filter(None, cells)))
     except ValueError:

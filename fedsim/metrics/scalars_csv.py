@@ -61,7 +61,9 @@ def _read_complete_lines(path: Path) -> list[str]:
 
 
 def read_scalars(path: Path) -> Mapping[tuple[int, int], Numbers]:
-    """Read scalars.csv: the numbers that clients sent instead of whole model updates, by (round, client).
+    """Read scalars.csv, and return the numbers that the clients sent, by (round, client).
+
+    The file is written when each client sends only a few numbers (scalars) to the server instead of a model update.
 
     Raises
     ------

@@ -68,7 +68,7 @@ class Spool:
 
     @property
     def has_undelivered_events(self) -> bool:
-        """Whether the buffer file exists, which means that it holds events that still have to be delivered."""
+        """Whether the local buffer file exists, and so holds metrics that have not reached the database or service."""
         return self._file is not None or self.path.exists()
 
     def read_target_address(self) -> str:
@@ -94,12 +94,13 @@ class Spool:
                 raise
 
     def deliver_buffered_events(self, write: Callable[[Sequence[Event]], None]) -> int:
-        """Pass a run's buffered events to the callback `write` in order, then remove the buffer file.
+        """Deliver the metric events that were saved in a local file while the database or service was unavailable.
 
-        Return the number of events.
+        The events are passed in order to the callback `write`, and then the file is removed. Return the number of
+        events. Invalid lines are moved to a file with the suffix `.unreadable`.
 
-        Exceptions from `write` propagate. This object does not resend batches that were accepted. Another process may,
-        which is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
+        Exceptions from `write` propagate. A later call on this object skips the batches that were delivered. Another
+        process may deliver those batches again, which is safe because writing an event twice has no further effect.
         """
         count = 0
         while True:

@@ -69,9 +69,10 @@ class AccessRules:
 
     @property
     def tokens(self) -> list[str]:
-        """The access tokens that the service accepts.
+        """The access tokens that the HTTP service accepts.
 
-        The setting `token` is split at commas. The whole text is accepted too, because a token may contain a comma.
+        The setting `token` may list several tokens, separated by commas. The unsplit value of the setting is accepted
+        too, because a single token may itself contain a comma.
         """
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))

@@ -21,18 +21,23 @@ def compute_connection_limit() -> int:
 
 
 class TimeoutProtocol(H11Protocol):
-    """An HTTP connection that is closed if it sends no request in time, or earlier if the server is full.
+    """An HTTP connection to the dashboard's server that is closed if the client sends no request in time.
 
-    Connections that have not sent a request may use half of the connection limit, and one IP address may use three
-    quarters. Beyond that, the oldest connection without a request is closed. If all others are being served, the new
-    connection is closed.
+    The class also limits the number of connections. Connections that have not sent a request may use half of the
+    server's connection limit. The connections from one IP address may use three quarters of that limit.
+
+    If a limit is exceeded, the oldest connection that has not sent a request is closed. If there is no such connection,
+    the new connection is closed.
     """
 
     request_s = REQUEST_TIMEOUT_S
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Start the timeout for the first request, and close a waiting connection if a limit is exceeded."""
+        """Accept a new HTTP connection, and start the timeout for its first request.
+
+        If too many connections are now open, close one that has not sent a request.
+        """
         super().connection_made(transport)
         self._start_request_timeout()
         connections = [connection for connection in self.connections if isinstance(connection, TimeoutProtocol)]

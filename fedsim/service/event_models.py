@@ -73,7 +73,7 @@ class EncodedArray(_StrictRequestSchema):
     data: str
 
     @model_validator(mode="after")
-    def _check_size(self) -> EncodedArray:
+    def _check_array_size(self) -> EncodedArray:
         if math.prod(max(1, length) for length in self.shape) > MAX_ARRAY_ELEMENTS:
             raise ValueError(f"the array's shape {self.shape} is too large; the limit is {MAX_ARRAY_ELEMENTS} elements")
         try:

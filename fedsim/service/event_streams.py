@@ -51,9 +51,10 @@ def select_dashboard_metrics(store: Store, run: str) -> list[str]:
 
 
 def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
-    """Return the initial data for a run's dashboard page, and the last round of each metric curve.
+    """Return the data that the dashboard loads when a run's page opens, and the last round of each metric curve.
 
-    The data holds the curves and the average time spent in each phase of a round.
+    The data holds the metric curves, each reduced to at most `points` points, and the average time spent in each phase
+    of a round.
     """
     curves = queries.read_metric_curves(store, {(run, name): -1 for name in select_dashboard_metrics(store, run)})
     last_rounds = {name: int(rounds[-1]) for (_, name), (rounds, _) in curves.items()}

@@ -56,9 +56,10 @@ class JsonTokenCounter:
                 position = self._find_string_end(chunk, position)
 
     def _find_string_end(self, chunk: bytes, position: int) -> int:
-        """Return the index after the end of the JSON string that continues at `position`.
+        """Find the end of a JSON string in one chunk of an HTTP request body, searching from the index `position`.
 
-        If the string continues in the next chunk, possibly in the middle of an escape sequence, return `len(chunk)`.
+        Return the index after the closing quote. Return `len(chunk)` if the string continues in the next chunk,
+        possibly in the middle of an escape sequence.
         """
         match = _INSIDE.match(chunk, position)
         assert match is not None, "the pattern also matches an empty string"

@@ -73,9 +73,9 @@ class _RunMetricsCollector(Collector):
                 if (run, name) in values:
                     gauge.add_metric(labels, values[run, name])
             yield gauge
-        yield from self._collect_traffic_and_speed(labels_by_run, {row.run: row.round for row in runs})
+        yield from self._collect_traffic_and_speed_metrics(labels_by_run, {row.run: row.round for row in runs})
 
-    def _collect_traffic_and_speed(
+    def _collect_traffic_and_speed_metrics(
         self, labels_by_run: dict[str, list[Any]], reached: dict[str, int]
     ) -> Iterator[Metric]:
         table = schema.metrics.c

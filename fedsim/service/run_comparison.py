@@ -39,13 +39,14 @@ Vector = npt.NDArray[np.float64]
 def build_comparison_data(
     store: Store, runs: Sequence[RunDescription], metric: str, axis: Axis, points: int
 ) -> dict[str, Any]:
-    """Return the data for comparing runs on one metric: curves, confidence bands and a table of differences.
+    """Return the data with which the dashboard compares runs on one metric: curves, confidence bands and a table.
 
-    Runs that differ only in their seed form a group, and each group has one band. A band's `x` is the mean over its
-    seeds in the same round. Every curve has at most `points` points, including the last one.
+    Runs that differ only in their seed form a group, and each group has one confidence band. The band's x coordinate in
+    a round, such as the elapsed time, is averaged over the group's runs. Every curve is reduced to at most `points`
+    points, and keeps its last point.
 
-    The table compares each group's final values with those of the first group, paired by seed. Unsuccessful runs are
-    excluded from the bands and the table, and are counted in `not_counted`.
+    The table compares each group's final metric values with the first group's, paired by seed. Unsuccessful runs are
+    excluded from the bands and the table. The key `not_counted` holds a note about them.
     """
     names = [metric, *AXES[axis]]
     series = read_metric_curves(store, {(description.run, name): -1 for description in runs for name in names})

@@ -57,28 +57,28 @@ def write_events(connection: Connection, events: Iterable[Event]) -> None:
             case RoundDone() | Evaluated():
                 _add_metric_rows(batch, event)
             case Notice():
-                row = _build_notice_row(event)
+                row = _build_row_for_notice_event(event)
                 batch.notices[row[:6]] = row  # the key is every column except text and time
             case RunStarted():
                 batch.write(connection)  # earlier events must be written first
-                _write_run_start(connection, event)
+                _write_run_started_event(connection, event)
             case RolledBack():
                 batch.write(connection)
                 _delete_rolled_back_rounds(connection, event)
             case RunEnded():
                 batch.write(connection)
-                _write_run_end(connection, event)
+                _write_run_ended_event(connection, event)
     batch.write(connection)
 
 
 def build_upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
     """Return an INSERT that overwrites an existing row with the same primary key, except for the `keep` columns."""
-    return _build_upsert_for_dialect(connection.dialect.name, table, keep)
+    return _build_upsert_for_sql_dialect(connection.dialect.name, table, keep)
 
 
 # Cached, because building and compiling a statement takes longer than writing a round.
 @cache
-def _build_upsert_for_dialect(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
+def _build_upsert_for_sql_dialect(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
     statement = schema.get_insert_statement(dialect, table)
     changed = {c.name: statement.excluded[c.name] for c in table.columns if not c.primary_key and c.name not in keep}
     return statement.on_conflict_do_update(index_elements=list(table.primary_key.columns), set_=changed)
@@ -89,8 +89,8 @@ def _upsert_rows(connection: Connection, table: Table, rows: Sequence[Row]) -> N
 
     The given rows must have distinct primary keys.
 
-    With `executemany`, sqlite3 releases the GIL for every row and waits to get it back from the training thread, while
-    the store stays locked. The SQL is written by hand because SQLAlchemy would recompile it for every call.
+    This avoids `executemany`, which is slow during training: sqlite3 would wait for Python's GIL after every row, and
+    keep the database locked meanwhile. The SQL is written by hand because SQLAlchemy would recompile it for every call.
     """
     names, key = table.columns.keys(), table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
@@ -136,7 +136,7 @@ def _add_metric_rows(batch: _PendingDatabaseRows, event: RoundDone | Evaluated) 
     batch.progress[run] = (max(reached, done), max(time, event.wall_time))
 
 
-def _build_notice_row(event: Notice) -> Row:
+def _build_row_for_notice_event(event: Notice) -> Row:
     kind, client, host = (
         sanitize_text(event.kind, 64),
         -1 if event.client is None else event.client,
@@ -145,7 +145,7 @@ def _build_notice_row(event: Notice) -> Row:
     return event.run, event.round, kind, client, host, event.attempt, sanitize_text(event.text), event.wall_time
 
 
-def _write_run_start(connection: Connection, event: RunStarted) -> None:
+def _write_run_started_event(connection: Connection, event: RunStarted) -> None:
     # A resumed run keeps its start time and its progress.
     connection.execute(
         build_upsert(connection, schema.runs, keep=("started", "round")),
@@ -182,7 +182,7 @@ def _delete_rolled_back_rounds(connection: Connection, event: RolledBack) -> Non
     connection.execute(update(runs).where(runs.c.run == event.run).values(round=reached, updated=event.wall_time))
 
 
-def _write_run_end(connection: Connection, event: RunEnded) -> None:
+def _write_run_ended_event(connection: Connection, event: RunEnded) -> None:
     connection.execute(
         update(schema.runs)
         .where(schema.runs.c.run == event.run)

@@ -42,7 +42,7 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
     try:
-        with _get_cached_store(address, get_ident()).open() as store:
+        with _get_cached_database(address, get_ident()).open() as store:
             known = bool(store.runs([run]))
             expected = Counter(name for event in rounds for name in event.values)
             # The store holds only values that the run reported, so equal counts mean that nothing is missing.
@@ -57,7 +57,7 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
 
 
 @lru_cache(maxsize=1)
-def _get_cached_store(address: str | Path | URL, thread: int) -> Store:
+def _get_cached_database(address: str | Path | URL, thread: int) -> Store:
     """Return the cached `Store` object of a results database. The caller has to open it.
 
     The cache lets the runs of a comparison or sweep reuse the compiled SQL queries.

@@ -27,10 +27,10 @@ def hash_token(token: str | None) -> str:
 
 
 def record_run_ownership(connection: Connection, wanted: Collection[str], sender: str) -> None:
-    """Record which access token owns each new run, inside the caller's transaction.
+    """Record that new runs belong to the access token that sent them, so that no other token can overwrite them.
 
-    `sender` is the token's hash, and `wanted` holds the ids of the runs that it wants to write. Raises
-    RunOwnershipError if one of the runs belongs to another token.
+    `sender` is the token's hash, and `wanted` holds the ids of the runs to be written. The rows are written inside the
+    caller's database transaction. Raise RunOwnershipError if one of the runs belongs to another token.
     """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))

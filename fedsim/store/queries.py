@@ -108,12 +108,13 @@ _SERIES = (
 def read_metric_curves(
     store: Store, wanted: Mapping[RunMetricKey, int], most: int = 10**9
 ) -> dict[RunMetricKey, Series]:
-    """Read metric curves from the database, and return {(run, metric): (rounds, values)}.
+    """Read metric curves from the results database, and return {(run id, metric name): (rounds, values)}.
 
-    `wanted` maps each (run, metric) pair to a round number, and only later rounds are returned. Each curve has at most
-    `most` points. Pairs without values are omitted.
+    `wanted` maps each requested (run id, metric name) pair to the round after which its curve starts. `most` is the
+    maximum number of points per curve. Pairs without values are omitted.
 
-    Rows come directly from the database cursor, because creating Row objects would take longer than the query.
+    The rows are read directly from the database cursor, because creating SQLAlchemy's `Row` objects would take longer
+    than the query.
     """
     series = {}
     with store.read_connection() as connection:

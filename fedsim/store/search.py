@@ -23,10 +23,11 @@ ARCHIVED = "archived"
 
 @dataclass(frozen=True)
 class RunFilter:
-    """A filter for searching runs. A field that is None matches every run.
+    """The criteria for searching the results database for runs. A field that is None matches every run.
 
-    A run must contain all words of `text`, and belong to the same comparison or sweep as the run `same_study_as`.
-    The other fields must match exactly. Archived runs match only `tag="archived"`.
+    `text` holds search words, all of which must occur in the run's description. `same_study_as` names a run, and
+    selects the runs of its comparison or sweep. The other fields must match exactly. Archived runs are found only with
+    `tag="archived"`.
     """
 
     text: str | None = None
@@ -67,7 +68,7 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     with store.read_connection() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
-    tags, home, words = read_tags(store), _find_store_folder(store), (which.text or "").casefold().split()
+    tags, home, words = read_tags(store), _find_database_folder(store), (which.text or "").casefold().split()
     study_folder = _get_study_folder(reference_folder, home)
     matches = []
     for row in rows:
@@ -89,7 +90,7 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     return matches
 
 
-def _find_store_folder(store: Store) -> str:
+def _find_database_folder(store: Store) -> str:
     """Return the folder that contains the SQLite results database, or "" for a database server.
 
     Runs directly in that folder belong to no comparison or sweep.
@@ -101,8 +102,9 @@ def _find_store_folder(store: Store) -> str:
 def _get_study_folder(folder: str, home: str) -> str:
     """Return the folder of the comparison or sweep that a run belongs to, or an empty string for a single run.
 
-    A single run is next to its store or in the default folder `runs`. In older stores, a run's folder may be relative
-    to the working directory of that run.
+    `folder` is the run's folder, and `home` is the folder that contains the results database. A run is a single run if
+    its folder lies directly in `home` or in a folder named `runs`. In older databases, `folder` may be relative to the
+    run's working directory.
 
     >>> _get_study_folder("/runs/digits/fedavg-1", "/runs")
     '/runs/digits'

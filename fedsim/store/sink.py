@@ -38,7 +38,7 @@ class DatabaseSink(SpoolingSink):
         check_tracker_before_training(lambda: check_database_setup(url), Path(spool).parent)
         super().__init__(spool, hide_password(url))
         self._name = f"the store {hide_password(url)}"
-        self._shared = _get_shared_connection(url, busy_s)
+        self._shared = _get_shared_database_connection(url, busy_s)
         self._runs: set[str] = set()
 
     def write(self, events: Sequence[Event]) -> None:
@@ -92,9 +92,9 @@ class _SharedDatabaseConnection:
         self._identity: tuple[int, ...] | None = None
 
     def open_store(self) -> tuple[Store, bool]:
-        """Return the open results database, and whether this call had to open it.
+        """Open the results database if necessary. Return the database, and whether this call opened it.
 
-        If the database file was replaced, it is reopened and the active runs are registered in it again.
+        If the database file was replaced on disk, the new file is opened, and the runs in progress are added to it.
         """
         if self._store is not None and _read_database_inodes(self._url) != self._identity:
             log.warning("the store %s was removed or replaced during the run; reopening it", hide_password(self._url))
@@ -115,7 +115,7 @@ class _SharedDatabaseConnection:
 
 
 @cache
-def _get_shared_connection(url: URL, busy_s: float) -> _SharedDatabaseConnection:
+def _get_shared_database_connection(url: URL, busy_s: float) -> _SharedDatabaseConnection:
     return _SharedDatabaseConnection(url, busy_s)
 
 

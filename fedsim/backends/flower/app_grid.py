@@ -215,7 +215,10 @@ class AppGrid(FixedNodeSetGrid):
         return None
 
     def _find_next_message(self, host: int, now: float) -> PendingMessage | None:
-        """Return the first queued message that a worker may handle now. Each node's messages are handled in order."""
+        """Return the first queued message from the Flower ServerApp that a worker process may handle now.
+
+        The messages for one simulated node are handled in the order in which they were sent.
+        """
         blocked_nodes = set(self._busy)
         for pending in list(self._waiting):  # iterate over a copy, because expired messages are removed
             if flower.message_ttl_has_expired(pending.message.metadata, time.time()):
@@ -261,7 +264,10 @@ class AppGrid(FixedNodeSetGrid):
             raise ClusterLostError("the Flower app has ended, so its ServerApp cannot send or receive more messages")
 
     def close(self) -> None:
-        """Stop giving messages to the workers. Further calls from the ServerApp raise ClusterLostError."""
+        """Stop passing the Flower ServerApp's messages to the worker processes.
+
+        Further calls from the ServerApp raise ClusterLostError.
+        """
         with self._changed:
             self.closed = True
             self._changed.notify_all()

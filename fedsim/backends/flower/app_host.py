@@ -78,7 +78,10 @@ class RemoteAppHost:
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
         self._output: CapturedOutput = []
-        sys.stdout, sys.stderr = _CapturingStream("stdout", self._output), _CapturingStream("stderr", self._output)
+        sys.stdout, sys.stderr = (
+            _OutputCapturingStream("stdout", self._output),
+            _OutputCapturingStream("stderr", self._output),
+        )
         for handler in logging.getLogger("flwr").handlers:
             if isinstance(handler, logging.StreamHandler):  # a handler keeps the stream that it was created with
                 handler.setStream(sys.stdout)
@@ -91,21 +94,21 @@ class RemoteAppHost:
 
     def report_startup(self) -> tuple[str | None, CapturedOutput]:
         """Report whether this Ray actor could load the ClientApp: return (error message or None, captured output)."""
-        return None if self._problem is None else str(self._problem), self._read_output()
+        return None if self._problem is None else str(self._problem), self._read_captured_output()
 
     def handle(
         self, message: Message, context: Context, key: tuple[int, ...]
     ) -> tuple[Message, Context | None, CapturedOutput]:
         """Run the ClientApp on one message, and return the result together with the captured output."""
-        return *self._host.handle(message, context, key), self._read_output()
+        return *self._host.handle(message, context, key), self._read_captured_output()
 
-    def _read_output(self) -> CapturedOutput:
+    def _read_captured_output(self) -> CapturedOutput:
         output = list(self._output)
         self._output.clear()
         return output
 
 
-class _CapturingStream(TextIOBase):
+class _OutputCapturingStream(TextIOBase):
     """A replacement for stdout or stderr that collects a ClientApp's output, to be printed by the main process."""
 
     encoding = "utf-8"

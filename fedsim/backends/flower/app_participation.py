@@ -66,7 +66,10 @@ class AppParticipation:
 
     @contextmanager
     def selecting_round_clients(self, round: int) -> Iterator[None]:
-        """Set the current round. Use this context manager while the Flower strategy selects the round's clients."""
+        """Mark the block in which a Flower strategy selects its clients, and make `round` the current round.
+
+        Within the block, repeated requests for the list of nodes mean that the strategy waits for more clients.
+        """
         with self._lock:
             self._round, self._polls = round, 0
         try:
@@ -75,10 +78,10 @@ class AppParticipation:
             self._polls = None
 
     def list_available_nodes(self, *, is_poll: bool) -> Ids:
-        """Return the nodes that are available in the current round.
+        """Return the nodes (simulated clients) that are available to a Flower ServerApp in the current round.
 
-        `is_poll` means that the ServerApp has asked for the list. If it asks repeatedly, it is waiting for more nodes,
-        so the participation process moves on to its next round.
+        `is_poll` is true if the ServerApp itself has asked for the list. A ServerApp that asks repeatedly is waiting
+        for more nodes to connect. In that case, fedsim draws the availability of the next round.
         """
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
@@ -101,9 +104,10 @@ class AppParticipation:
                 self._current.invited.add(node)
 
     def count_round_if_train_messages(self, messages: Iterable[Message]) -> None:
-        """Count one more round if the messages that a Flower ServerApp sends together include a training message.
+        """Advance the round counter if a batch of messages from a Flower ServerApp includes a training message.
 
-        This count numbers the rounds of a ServerApp that has its own loop instead of `Strategy.start`.
+        Some ServerApps have their own training loop and do not call Flower's `Strategy.start`. fedsim infers their
+        round numbers from this counter.
         """
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 
@@ -118,7 +122,11 @@ class AppParticipation:
                 self._current.replied.add(node)
 
     def record_metrics(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
-        """Record a round's metrics under `kind`: `client` (training), `evaluate` (on the clients) or `server`."""
+        """Record the metrics that a Flower app reported for one round.
+
+        `kind` gives their source: `client` for training, `evaluate` for evaluation on the clients, or `server` for
+        evaluation on the server.
+        """
         scalars = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:
             if round == 0 and self._on_round_end is not None:

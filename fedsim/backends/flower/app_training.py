@@ -52,7 +52,10 @@ class ClientAppTraining:
     def from_scenario(
         cls, project: FlowerProject, run_config: Mapping[str, Any], train_config: Mapping[str, Any]
     ) -> ClientAppTraining:
-        """Read the app's source files, and apply the scenario's `run_config` and `train_config`."""
+        """Build the settings for training clients with a Flower ClientApp, from a scenario.
+
+        This reads the app's source files, and applies the scenario's `run_config` and `train_config` values.
+        """
         sources = {name: path.read_bytes() for name, path in project.list_source_files().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
@@ -130,7 +133,7 @@ class _ClientAppTrainer:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hide_gpus_if_device_is_cpu(self._model.device):
                 reply, new_context = self._host.handle(
-                    message, self._create_context(client, state), (client + 1, round)
+                    message, self._create_flower_context(client, state), (client + 1, round)
                 )
         finally:
             restore_generator_states(generator_states)
@@ -143,7 +146,7 @@ class _ClientAppTrainer:
             )
         return self._parse_training_reply(reply_content, [*arrays], start, _serialize_client_state(new_context.state))
 
-    def _create_context(self, client: int, state: bytes | None) -> Context:
+    def _create_flower_context(self, client: int, state: bytes | None) -> Context:
         return Context(
             run_id=RUN_ID,
             node_id=FIRST_NODE_ID + client,

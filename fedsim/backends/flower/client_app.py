@@ -115,7 +115,10 @@ def _build_stored_update_key(node: int, name: str) -> str:
 
 
 def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
-    """Call the node method that the server requested (`save`, `restore` or a query), and encode its result."""
+    """Call the method that the server requested on a node (group of clients), and encode the result for Flower.
+
+    The method saves the clients' state for a checkpoint, restores that state, or reads a value from the node.
+    """
     assert action in ("save", "restore", *QUERY_METHODS), (
         f"a node that runs under Flower does not support the action {action!r}"
     )

@@ -151,9 +151,10 @@ class FlowerGrid(NodeGrid):
         self._send_queued_messages()
 
     def _send_queued_messages(self) -> None:
-        """Send queued messages, at most one at a time to each SuperNode.
+        """Send the queued messages to Flower's SuperNodes, with at most one message in progress per SuperNode.
 
-        Flower would process two concurrently, and keep the state changes of only one.
+        Flower would process two messages to one SuperNode concurrently, and lose the changes that one of them makes to
+        the SuperNode's state.
         """
         busy = {self._get_partition_id(request.node) for request in self._in_flight.values()}
         waiting, self._waiting = self._waiting, deque()
@@ -221,7 +222,10 @@ class FlowerGrid(NodeGrid):
                 self._handle_lost_node(request, "its SuperNode is no longer connected")
 
     def _handle_lost_node(self, request: _PendingNodeRequest, reason: str | None) -> None:
-        """Send a lost node's task to a replacement SuperNode, or raise HostLostError if the node held client state."""
+        """Handle a Flower SuperNode that has disconnected, by sending its training task to a replacement SuperNode.
+
+        Raise HostLostError instead if the lost SuperNode stored client state between rounds.
+        """
         part = self._get_partition_id(request.node)
         self.has_lost_state = True
         self._flower_ids.pop(part, None)
@@ -252,7 +256,8 @@ class FlowerGrid(NodeGrid):
     def call_nodes(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on several nodes (groups of clients), and return the results by node.
 
-        `arguments` maps each node to its arguments. `method` is `save`, `restore` or a query, such as `get_lane_size`.
+        `arguments` maps each node to the arguments of its call. `method` is the method's name: `save` or `restore` for
+        checkpoints of the clients' state, or a method that only reads a value from the node.
         """
         self.check_client_state_not_lost(method)
         self._wait_for_replies()

@@ -145,7 +145,10 @@ def _build_python_command_line(call: str) -> list[str]:
 
 
 def _run_fork_server_loop(descriptor: int, preload: Sequence[str]) -> NoReturn:
-    """Run the fork server's main loop: start and stop workers on request, until the control socket is closed."""
+    """Run the main loop of the fork server, the helper process that starts and stops worker processes on request.
+
+    The loop ends when the main process closes the socket on which it sends the requests.
+    """
     raise_gc_threshold()
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)

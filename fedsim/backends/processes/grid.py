@@ -20,8 +20,9 @@ from fedsim.backends.processes.worker import Worker
 class ProcessGrid(WorkerPoolGrid):
     """Trains clients in worker processes on this machine, and replaces workers that die or freeze.
 
-    Tasks and replies are pickled directly, so workers load Flower only for the messages of its built-in strategies.
-    If `cost` is given, an idle worker may take over single clients from a busy one; see `work_stealing`.
+    Tasks and replies are pickled directly, so a worker imports Flower only if the run uses a built-in Flower strategy.
+    The optional function `cost` estimates the training cost of each client. If `cost` is given, clients may be moved
+    from a busy worker to an idle worker.
     """
 
     kind = "processes"

@@ -37,8 +37,8 @@ on a busy machine or a network file system."""
 class HostProcess:
     """The main process's handle on one worker process: its pid, connection, heartbeat socket and received results.
 
-    A result is kept until the worker's next call, because recovery from a lost worker waits again for all earlier
-    calls.
+    A received result is kept until the next call to this worker. If another worker dies, the main process waits for all
+    results of the round again, and needs this result a second time.
     """
 
     pid: int
@@ -50,7 +50,7 @@ class HostProcess:
     heartbeat_timer: HeartbeatTimer = field(default_factory=HeartbeatTimer)
 
     def receive_result(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for the result of a call and store it.
+        """Wait up to `timeout_s` seconds for the worker process to send the result of a call, and store the result.
 
         Raise EOFError or OSError if the worker has ended.
         """
@@ -85,7 +85,7 @@ class ProcessHosts:
     Parameters
     ----------
     worker : the `Worker` class that each process runs.
-    nodes_of : the nodes of each host.
+    nodes_of : for each host, the nodes (groups of clients) that it trains.
     fork_server : the fork server that starts the processes.
     notice : called with a message when a wait takes long.
     """

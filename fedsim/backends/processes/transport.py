@@ -81,16 +81,16 @@ class SharedMemoryPacker:
         self._shared_refs, self._live_arrays = {}, list(large.values())
         if large and self._shared is not None:
             self._shared_refs = dict(zip(large, self._shared.write(self._live_arrays), strict=True))
-        return [self._build_packed_value(body, arrays) for body, arrays in pickled]
+        return [self._build_pickled_value_with_arrays(body, arrays) for body, arrays in pickled]
 
     def pack_without_changing_memory(self, value: Any) -> PickledValueWithArrays:
         """Pickle a value for another process, and leave the shared memory unchanged.
 
         An array that the last `write` put into shared memory is sent as a reference. Other arrays are copied.
         """
-        return self._build_packed_value(*_pickle_with_buffers(value, pickle.dumps))
+        return self._build_pickled_value_with_arrays(*_pickle_with_buffers(value, pickle.dumps))
 
-    def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PickledValueWithArrays:
+    def _build_pickled_value_with_arrays(self, body: bytes, arrays: Sequence[Bytes]) -> PickledValueWithArrays:
         return PickledValueWithArrays(
             body,
             tuple(self._shared_refs.get(_get_array_address_and_size(buffer)) or buffer.tobytes() for buffer in arrays),

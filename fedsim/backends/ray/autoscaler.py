@@ -29,8 +29,6 @@ class AutoscalerStatus(NamedTuple):
     """A status report of Ray's autoscaler, which adds machines to a cluster.
 
     `version` changes with every new report. `launching` is true while machines are starting.
-
-    `version` changes with every update; `launching` means machines are starting.
     """
 
     version: float
@@ -100,7 +98,10 @@ class ClusterGrowthMonitor:
         self._idle_updates = 0
 
     def has_stopped_adding_machines(self) -> bool:
-        """Return whether the autoscaler has stopped adding machines. Call this at least once per status update."""
+        """Return whether Ray's autoscaler has stopped adding machines to the cluster.
+
+        Call this method often enough to see every status report that the autoscaler publishes.
+        """
         current = read_autoscaler_status()
         if current is None:
             return True

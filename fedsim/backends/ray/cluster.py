@@ -59,9 +59,10 @@ def list_live_machines() -> dict[str, dict[str, Any]]:
 
 
 def list_dead_services() -> list[str]:
-    """Return the names of the Ray services that this process started and that have died.
+    """Return the names of Ray's background processes that this process started and that have died.
 
-    Some time after its raylet dies, Ray would kill this process without a message.
+    This lets fedsim report the failure in time. Some time after the raylet (Ray's local scheduler) dies, Ray kills this
+    process without an error message.
     """
     from ray._private import worker
 
@@ -87,7 +88,7 @@ class ClusterFailureDetector:
 
         ended = list_dead_services()
         if ended:
-            raise self._build_cluster_lost_error(f"its {' and '.join(ended)} on this machine ended")
+            raise self._build_cluster_lost_error(f"Ray's {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
         if not thoroughly and now - self._checked < CHECK_INTERVAL_S:
             return
@@ -127,8 +128,8 @@ def choose_number_of_hosts(
     Parameters
     ----------
     gpus_per_host, resources : what each host needs in addition to one CPU.
-    classes : hosts of other nodes. Their resources are not available to these hosts.
-    capacity_timeout_s : the longest wait. After it, the hosts that fit are used.
+    classes : the dedicated hosts from `engine.classes`. Their resources are set aside before hosts are counted.
+    capacity_timeout_s : the longest wait in seconds. After that time, the hosts that fit are used.
     notice : called with a message every few seconds during the wait.
     grow : if false, return as soon as one host fits, also with an autoscaler.
 
@@ -175,7 +176,8 @@ def _count_hosts_that_fit_cluster(
 ) -> tuple[int, str]:
     """Return how many more Ray actors fit on the cluster, and a description of the resource that limits them.
 
-    `needed` gives the resources of one such actor, and `others` those of the run's other actors.
+    `needed` gives the resources that each new actor needs. `others` gives the resources that are set aside for the
+    run's other actors.
     """
     import ray
 

@@ -47,7 +47,11 @@ class ClusterMachine(NamedTuple):
 
 
 class HostActor:
-    """The base class of the Ray actors that train clients. It holds a `Host` and sends heartbeats."""
+    """The base class of the Ray actors that train clients.
+
+    An actor delegates the training to a `Host` object, and sends heartbeats so that the main process can detect a
+    frozen actor.
+    """
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
@@ -115,10 +119,10 @@ class RayHosts:
     Parameters
     ----------
     actor : the class of the actors.
-    nodes_of : the nodes of each host.
+    nodes_of : for each host, the nodes (groups of clients) that it trains.
     cpus, gpus : the resources that each host reserves.
     resources : for each host, the custom resources that it reserves in addition.
-    capacity_s : how long a host may wait for free resources.
+    capacity_s : how many seconds a host may wait for free resources.
     notice : called with a message every few seconds during a long wait.
 
     Raises
@@ -192,9 +196,10 @@ class RayHosts:
             raise self._build_connection_error(error) from error
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for the result of a call to a Ray actor, and return it.
+        """Wait for the result of a call to a Ray actor (host), and return the result.
 
-        During a long wait, a message is logged every few seconds. `doing` names the actor's activity in that message.
+        During a long wait, a message is logged every few seconds. `doing` is a verb phrase for that message, which says
+        what the actor was asked to do. `limit_s` is the timeout in seconds.
 
         Raises
         ------
@@ -232,9 +237,9 @@ class RayHosts:
                 )
 
     def wait_for_result_copy(self, reference: Any, host: int, doing: str) -> Any:
-        """Wait for the result of a call to a Ray actor, and return it.
+        """Wait for the result of a call to a Ray actor, and return a result that later calls cannot overwrite.
 
-        Unlike the version for worker processes, this makes no copy, because later calls cannot overwrite a Ray result.
+        Ray never overwrites a result, so this method does not need to copy it.
         """
         return self.wait(reference, host, doing)
 
@@ -263,7 +268,7 @@ class RayHosts:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start_actor(self, host: int) -> Any:
-        self._departed_before[host] = _count_machines_that_left()
+        self._departed_before[host] = _count_machines_that_left_cluster()
         actor_class = self._actor_class.options(resources=dict(self.resources[host]))
         return actor_class.remote(self.plan, self._data, self.nodes_of[host], self._build_heartbeat_key(host))
 
@@ -301,7 +306,7 @@ class RayHosts:
                 lost = self._build_dead_actor_error(host, error)
                 if lost.kind == "out-of-memory":
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
-                if _count_machines_that_left() > self._departed_before[host]:
+                if _count_machines_that_left_cluster() > self._departed_before[host]:
                     self._stop_host(host)
                     self.actors[host] = self._start_actor(host)
                 elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
@@ -405,7 +410,7 @@ def _find_node_address(node: str) -> str:
     )
 
 
-def _count_machines_that_left() -> int:
+def _count_machines_that_left_cluster() -> int:
     return sum(not machine["Alive"] for machine in _list_ray_nodes())
 
 

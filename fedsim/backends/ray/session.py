@@ -90,7 +90,10 @@ def choose_ray_temp_folder() -> str:
 
 
 def build_local_resources(cpus: int) -> dict[str, int]:
-    """Return the `ray.init` arguments for a local session with `cpus` actors, within this process's memory limit."""
+    """Return the CPU and memory arguments of `ray.init` for starting Ray on this machine.
+
+    Ray gets enough CPUs for `cpus` actors, and an object store that fits this process's memory limit.
+    """
     # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
     resources = {"num_cpus": max(cpus, process_resources.count_usable_cores())}
     if cgroup.read_free_memory(process_resources.PROC) is not None:
@@ -278,7 +281,11 @@ def _start_raylet_without_waiting(start_raylet: Callable[..., None]) -> Callable
 
 
 def _reserve_port() -> int:
-    """Return a free port. A closed connection keeps it in TIME_WAIT, so the system gives it to no other process."""
+    """Return a free TCP port for Ray, and reserve the port for a short time.
+
+    The function opens and closes a connection on the port. This leaves the port in the TCP state TIME_WAIT, in which
+    the operating system does not assign it to another process.
+    """
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
         server.accept()[0].close()
         return int(server.getsockname()[1])
@@ -303,10 +310,10 @@ def _start_cleanup_process(folder: Path) -> subprocess.Popen[bytes]:
 
 @contextmanager
 def pausing_garbage_collection() -> Iterator[None]:
-    """Pause the garbage collector while Ray shuts down.
+    """Pause Python's garbage collector while Ray shuts down, to prevent a crash.
 
-    If another thread collects an object reference at that moment, the reference calls Ray's stopped core worker, and
-    Ray kills the process without a message.
+    If another thread freed a Ray `ObjectRef` during the shutdown, it would call a part of Ray that has already stopped.
+    Ray would then kill this process without an error message.
     """
     gc.collect()
     gc.disable()

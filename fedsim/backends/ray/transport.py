@@ -62,7 +62,8 @@ def build_ray_job(
 ) -> RayJob:
     """Combine the messages for one Ray actor into a job. Large arrays, such as the model, are sent separately.
 
-    `large_records` collects the round's large records by `id`, so that all jobs share them.
+    The large arrays are added to the dict `large_records`, under the Python `id()` of their Flower record. All jobs of
+    a round use the same dict, so that each large array is stored only once.
     """
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []

@@ -45,13 +45,13 @@ class Sink(ABC):
         """Release the sink's files and connections. fedsim calls this once, after the run's last event."""
 
     def rescue(self, events: Sequence[Event]) -> None:  # noqa: B027
-        """Save the events that could not be delivered because this sink's `write` call is stuck.
+        """Save the metric events that this sink (destination for metrics) has not delivered, because `write` hangs.
 
-        fedsim calls this at the end of the run, from another thread.
+        fedsim calls this method at the end of the run, from another thread.
         """
 
 
-class _SinkAdapter(Sink):
+class _CustomSinkAdapter(Sink):
     def __init__(self, target: Any) -> None:
         self.target = target
         self.interval_s = getattr(target, "interval_s", Sink.interval_s)
@@ -76,4 +76,4 @@ def wrap_as_sink(target: Any) -> Sink:
     >>> wrap_as_sink(Mine()).interval_s, wrap_as_sink(Mine()).close()
     (0.25, None)
     """
-    return target if isinstance(target, Sink) else _SinkAdapter(target)
+    return target if isinstance(target, Sink) else _CustomSinkAdapter(target)

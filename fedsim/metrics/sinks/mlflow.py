@@ -40,7 +40,10 @@ _RETRY_S = 10.0
 
 @dataclass(frozen=True, kw_only=True)
 class Mlflow:
-    """Log metrics to MLflow under the run's name, with its settings as parameters and the tag `fedsim.run`."""
+    """The settings for logging a run's metrics to MLflow.
+
+    The MLflow run gets the name of the fedsim run, the scenario's settings as parameters, and the tag `fedsim.run`.
+    """
 
     kind: Literal["mlflow"] = "mlflow"
     experiment: str = "fedsim"
@@ -69,9 +72,10 @@ class Mlflow:
 
 
 class MlflowSink(Sink):
-    """Logs a run's metrics to MLflow, with the round as the step. A metric `name.tag` is logged as `name/tag`.
+    """Logs a run's metrics to MLflow, with the round number as the step.
 
-    While MLflow is unavailable, the values wait in memory and are sent later.
+    A dot in a metric's name becomes a slash: `probe_variance.fedvarp` is logged as `probe_variance/fedvarp`. While
+    MLflow is unavailable, the values wait in memory and are sent later.
     """
 
     interval_s = 1.0

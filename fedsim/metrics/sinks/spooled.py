@@ -54,9 +54,9 @@ class SpoolingSink(Sink):
         """Return the name of the database or service, for warnings."""
 
     def write(self, events: Sequence[Event]) -> None:
-        """Send events to the database or service, or else save them in the spool file.
+        """Send a run's metric events to the database or service.
 
-        If both fail, keep them in memory.
+        If sending fails, the events are saved in a local buffer file. If saving fails too, they stay in memory.
         """
         self._pending.extend(events)
         if self._spool.has_undelivered_events or not self._try_delivering_events():
@@ -94,7 +94,7 @@ class SpoolingSink(Sink):
             self._handle_delivery_failure(error)
             return False
         self._pending.clear()
-        self._reset_backoff()
+        self._reset_retry_delay()
         return True
 
     def _save_pending_events_to_file(self) -> None:
@@ -118,14 +118,15 @@ class SpoolingSink(Sink):
         except Exception as error:
             self._handle_delivery_failure(error)
         else:
-            self._reset_backoff()
+            self._reset_retry_delay()
 
     def _deliver_other_runs_buffered_events(
         self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None
     ) -> None:
         """Send the undelivered events that other runs left in their buffer files for the same database or service.
 
-        The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
+        Two folders are searched for other runs, up to two levels deep: the parent of this run's folder, and the
+        optional folder `receiver`.
         """
         own = self._spool.path.absolute()
         folders = {own.parent.parent, receiver or own.parent.parent}
@@ -157,5 +158,5 @@ class SpoolingSink(Sink):
         )
         self._warned = True
 
-    def _reset_backoff(self) -> None:
+    def _reset_retry_delay(self) -> None:
         self._wait_s, self._retry_at = FIRST_RETRY_S, 0.0

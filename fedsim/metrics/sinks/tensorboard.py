@@ -37,9 +37,12 @@ class TensorBoard:
 
 
 class TensorBoardSink(Sink):
-    """Writes a run's metrics as TensorBoard scalars. A metric `name.tag` is written as `name/tag`.
+    """Writes a run's metrics as TensorBoard scalars.
 
-    If `name` is given, runs share `folder`, and each writes to a subfolder made of `name` and the start of its id.
+    A dot in a metric's name becomes a slash: `probe_variance.fedvarp` is written as `probe_variance/fedvarp`.
+
+    Pass the run's name as `name` if several runs share `folder`. Each run then writes to its own subfolder, which is
+    named after the run and the first characters of its id.
     """
 
     interval_s = 1.0

@@ -17,9 +17,10 @@ CONNECT_TIMEOUT_S = 10.0
 
 
 def check_tracker_before_training(check: Callable[[], object], run_folder: Path) -> None:
-    """Run a check that a tracker or database is usable. A failure stops a new run, but only warns for a resumed run.
+    """Check before training that an experiment tracker, such as MLflow, or a database is usable.
 
-    `check` raises ScenarioError on failure. A tracker that no longer exists must not prevent a run from being resumed.
+    The callback `check` performs the test, and raises ScenarioError on failure. A failure stops a new run. A resumed
+    run only logs a warning, because a tracker that no longer exists must not prevent the run from continuing.
     """
     try:
         check()

@@ -26,7 +26,10 @@ _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 255}
 
 @dataclass(frozen=True, kw_only=True)
 class Wandb:
-    """Log to Weights & Biases, under the run's id and name, with the scenario's settings as the config."""
+    """The settings for logging a run's metrics to Weights & Biases (W&B).
+
+    The W&B run gets the id and name of the fedsim run, and the scenario's settings as its config.
+    """
 
     kind: Literal["wandb"] = "wandb"
     project: str = "fedsim"
@@ -66,7 +69,10 @@ class Wandb:
 
 
 class WandbSink(Sink):
-    """Logs each metric to Weights & Biases, with `round` as the step. The name `name.tag` is logged as `name/tag`."""
+    """Logs a run's metrics to Weights & Biases, with the round number as the step.
+
+    A dot in a metric's name becomes a slash: `probe_variance.fedvarp` is logged as `probe_variance/fedvarp`.
+    """
 
     interval_s = 1.0
     patience_s = 120.0  # finishing a run uploads its remaining data
@@ -114,7 +120,10 @@ class WandbSink(Sink):
 
 
 def _has_logged_in(base_url: str) -> bool:
-    """Return whether .netrc, where `wandb login` saves the key, mentions the server. wandb validates the key itself."""
+    """Return whether the user has run `wandb login` for the Weights & Biases server.
+
+    This only looks for the server in .netrc, where the API key is saved. wandb validates the key later.
+    """
     try:
         text = Path(os.environ.get("NETRC") or "~/.netrc").expanduser().read_text(errors="replace")
     except OSError:
