@@ -103,7 +103,7 @@ class LazyArray:
 
     @property
     def nbytes(self) -> int:
-        """The size in memory in bytes. Only the row numbers count, because the features are not loaded."""
+        """The bytes that this lazy feature array takes in memory. It stores only an index per example, not features."""
         return self.rows.nbytes
 
     def astype(self, dtype: npt.DTypeLike) -> LazyArray:
@@ -111,11 +111,14 @@ class LazyArray:
         return replace(self, dtype=np.dtype(dtype))
 
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
-        """Read a batch of examples by row number and scale them. `keys` holds one random seed per example."""
+        """Read a batch of examples from disk by their row numbers, and return their scaled features.
+
+        `keys` holds one seed per example, for its random augmentation.
+        """
         x = _allocate_aligned_array((len(rows), *self.example_shape), self.dtype)
         with self.reader.batch_reading_context():
             for index, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
-                example = self._check_example(self.reader.read(row, key, training=training), row)
+                example = self._check_example_shape_and_dtype(self.reader.read(row, key, training=training), row)
                 x[index] = np.moveaxis(example, -1, 0) if self.channels_last else example
                 if example.dtype.kind == "f" and not np.isfinite(x[index]).all():
                     raise ExampleError(
@@ -130,7 +133,7 @@ class LazyArray:
             x /= self.std
         return x
 
-    def _check_example(self, example: Array, row: int) -> Array:
+    def _check_example_shape_and_dtype(self, example: Array, row: int) -> Array:
         if example.shape != self.read_shape:
             text = f"has shape {example.shape}, but the first example has {self.read_shape}; give all examples one size"
             raise ExampleError(f"{self.reader.describe_example_location(row)} {text}")
@@ -163,10 +166,11 @@ class LazyData(Partitioned):
         return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
 
     def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:
-        """Read the training batches of several clients and local steps, with new random augmentation.
+        """Read the training batches of several clients and local steps from disk, with new random augmentation.
 
-        `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
-        steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
+        `positions` (clients, steps, batch) holds indices into each client's own examples. `sizes` (clients, steps)
+        holds the number of examples that each batch really uses. `round` and `first`, the number of the first local
+        step, seed the augmentation. The returned arrays have the shape (clients, steps * batch, ...).
         """
         features, (count, steps, width) = self.features, positions.shape
         index = self.find_example_indices(clients, positions.reshape(count, -1))
@@ -198,13 +202,15 @@ def attach_lazy_example_reader(
     normalise: Normalization,
     channels_last: bool = False,
 ) -> LazyData:
-    """Turn client data whose features are placeholder row numbers into data that `reader` loads on demand.
+    """Return a copy of a partitioned dataset whose features are read from disk on demand by `reader`.
 
-    This reads one example to find the shape and the dtype of the features.
+    In the given dataset, each example's features are only a placeholder: its row number for `reader`. One example is
+    read now, to find the shape and the dtype of the real features.
 
     Parameters
     ----------
-    divisor, normalise : the values of `data.divide_by` and `data.normalise`.
+    divisor : the number by which the features are divided (`data.divide_by`).
+    normalise : how the features are standardized per channel (`data.normalise`).
     channels_last : whether images have the shape (height, width, channels).
 
     Raises

@@ -61,13 +61,15 @@ class HuggingFaceRows:
 
 @dataclass
 class DatasetReader:
-    """Reads single examples from a list of PyTorch or Hugging Face datasets, with consecutive row numbers.
+    """Reads single examples on demand from a list of PyTorch or Hugging Face datasets.
+
+    The examples (rows) of all datasets are numbered consecutively, as in `ConcatDataset`.
 
     Attributes
     ----------
     source : the prefix of error messages: the scenario key and the user's reference.
-    starts : the number of the first row of each dataset, followed by the total.
-    targets : the targets of each dataset, which must equal the targets that its items return.
+    starts : the row number at which each dataset starts. The last entry is the total number of rows.
+    targets : each dataset's labels, collected before training. An example that is read later must have the same label.
     code : the source files of the plugin that built the datasets, which may also define their transforms.
     """
 
@@ -134,7 +136,7 @@ class DatasetReader:
         return x
 
     def describe_example_location(self, row: int) -> str:
-        """Return the dataset's name and the item's index, as a prefix for error messages."""
+        """Return the name of a user's dataset and the index of one example in it, as a prefix for error messages."""
         number, index = self._find_dataset_and_index(row)
         which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
         return f"{self.source}: item {index}{which}"

@@ -123,7 +123,8 @@ class Npz(DatasetConfig):
     def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels from 0 to 255.
 
-        uint8 features are checked elsewhere. If `tokens` is true, int64 features are token ids and are not checked.
+        uint8 features are skipped, because another check covers them. If `tokens` is true, the model takes token ids,
+        so int64 features are skipped too.
         """
         if self.divide_by is not None or self.normalise is not None or any(self._check_headers(folder)):
             return

@@ -62,7 +62,7 @@ class Partitioned:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The number of clients among which the dataset is partitioned."""
         return len(self.offsets) - 1
 
     @property
@@ -112,7 +112,7 @@ class Partitioned:
 
     def select_examples(self, index: Ints) -> Examples:
         """Return copies of the examples at the given indices into `x` and `y`, scaled and normalized."""
-        x = _cast_inputs(self.x[index], self.divisor)
+        x = _cast_and_scale_features(self.x[index], self.divisor)
         return Examples(standardize(x, self.mean, self.std), self.y[index])
 
     @property
@@ -145,10 +145,10 @@ def build_partitioned_dataset(
     test: tuple[Features, TargetArray] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Build read-only client data from examples and their assignment to clients.
+    """Build a read-only federated dataset from examples and their assignment to clients.
 
-    `owners` holds the client of each row in `train` (default: all rows). If `test` is None, the other rows form the
-    test set.
+    `train` holds the indices of the training examples (default: all). `owners` holds the client index of each training
+    example. If `test` is None, the examples that no client gets form the test set.
     """
     order, offsets = group_by_client(owners, clients)
     if train is not None:
@@ -156,7 +156,9 @@ def build_partitioned_dataset(
     if test is None:
         test = _select_held_out_examples(x, y, order)
     # Use views, so that the caller's arrays stay writable.
-    views: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
+    views: list[Any] = [
+        array.view() for array in (x, y, order, offsets, _cast_and_scale_features(test[0], divisor), test[1])
+    ]
     for array in views:
         array.setflags(write=False)
     x, y, order, offsets, *examples = views
@@ -205,7 +207,8 @@ def _select_held_out_examples(x: Features, y: TargetArray, rows: Ints) -> tuple[
 def hold_out_stratified(labels: Ints, fraction: float, seed: int) -> Ints:
     """Hold out a random test set stratified by label, and return the training indices in ascending order.
 
-    Exactly floor(n * fraction) examples are held out. Each label's count is within one of its exact share.
+    Of n examples, exactly floor(n * fraction) are held out. For each label, the number of held-out examples differs
+    from that label's proportional share by at most one.
     """
     order = shuffle_within_groups(labels, seed, "data.hold_out")
     # Hold out an example wherever index * fraction passes an integer, which spreads them evenly over the sorted labels.
@@ -221,7 +224,9 @@ def hold_out_stratified(labels: Ints, fraction: float, seed: int) -> Ints:
 
 
 def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
-    """Hold out a `fraction` of each client's examples, rounded down, as its local test set. None holds out nothing.
+    """Hold out a `fraction` of each client's examples, rounded down, as that client's local test set.
+
+    If `fraction` is None, no examples are held out.
 
     Raises
     ------
@@ -240,8 +245,8 @@ def split_client_test_sets(
 ) -> Partitioned:
     """Split each client's examples into a training set and a local test set, given as boolean masks.
 
-    `is_train` marks the training examples, and `held_out` the test examples (default: all others). Both masks follow
-    the order of `data.order`.
+    `is_train` marks the training examples, and `held_out` the test examples (default: all others). Each mask has one
+    entry per example. The entries are sorted by client, like the example indices in `data.order`.
     """
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
 
@@ -280,7 +285,7 @@ def standardize(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArra
     return x if mean is None or std is None else (x - mean) / std
 
 
-def _cast_inputs(x: Features, divisor: float) -> Inputs:
+def _cast_and_scale_features(x: Features, divisor: float) -> Inputs:
     if x.dtype == np.int64:  # tokens
         return x.astype(np.int64, copy=False)
     if divisor == 1.0:

@@ -182,11 +182,10 @@ def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed
 
 
 def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
-    """Remove the boolean array `test` from a custom dataset's arrays, and return it, or None if it is absent.
+    """Remove the boolean array `test` from a custom dataset's arrays and return it. Return None if it is absent.
 
-    This mask marks the examples that belong to the clients' local test sets.
-
-    If `arrays` has no global test set, the marked rows are added as that set.
+    This mask marks the examples that belong to the clients' local test sets. If `arrays` has no global test set, a copy
+    of the marked examples is added as the global test set.
     """
     test_mask = arrays.pop("test", None)
     if test_mask is None:
@@ -280,9 +279,10 @@ def _partition_examples(config: CustomData, source: str, examples: DatasetArrays
 
 @dataclass(frozen=True, kw_only=True)
 class _CustomDataWithKwargs(CustomData):
-    """The config of a custom dataset that takes `**kwargs`.
+    """The config class of a custom dataset whose function takes `**kwargs`.
 
-    The key `lazy` is not saved with the run, because the user's function would receive it on resume.
+    The option `data.lazy` (read examples on demand) is left out of the saved scenario. Otherwise a resumed run would
+    pass `lazy` to the user's function as a keyword argument.
     """
 
     lazy: bool = field(default=False, metadata={"internal": True})
@@ -347,9 +347,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 def _match_load_method_arguments(
     load: Any, arguments: Mapping[str, Any], *self_argument: None
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Return the positional and keyword arguments for a custom dataset's `load` method, or None if none fit.
+    """Return the positional and keyword arguments with which to call a custom dataset's `load` method.
 
-    The method gets the values that it names. If its parameters have other names, it gets the seed and the folder.
+    First, try to pass by keyword each entry of `arguments` that the method declares as a parameter. If that does not
+    fit its signature, pass the seed and the scenario's folder by position. Return None if neither call fits.
     """
     signature = inspect.signature(load)
     by_name = {name: value for name, value in arguments.items() if name in signature.parameters}
@@ -382,10 +383,10 @@ def contains_examples(value: Any) -> bool:
 
 
 def get_partitioning_keys(value: Any) -> tuple[str, ...]:
-    """Return the `data` keys of a scenario that still apply when its dataset is replaced by examples from Python.
+    """Return the keys under `data` to keep when examples passed from Python replace a scenario's dataset.
 
-    These are the keys that control the partition and the test split.
-    None of them applies if the examples come with client IDs.
+    The kept keys control the partition and the test split. No key is kept if the examples have client IDs, because they
+    are already partitioned.
     """
     return (
         ()

@@ -50,12 +50,12 @@ class QuadraticData:
 
     @property
     def num_examples(self) -> Ints:
-        """The number of examples of each client, which is always 1."""
+        """The number of examples of each client. It is always 1: the minimizer of the client's quadratic objective."""
         return np.ones(self.num_clients, np.int64)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """The shape of a client's center (its minimizer), which is also the shape of the model."""
+        """The shape of the minimizer of a client's quadratic objective, which is also the shape of the model."""
         return self.centers.shape[1:]
 
     @property
@@ -74,9 +74,10 @@ class QuadraticData:
         return self.centers.nbytes + self.curvature.nbytes
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Return a training batch for each given client, which repeats the minimizer of its quadratic objective.
+        """Return a training batch for each given client of a quadratic problem.
 
-        The features have the shape (clients, batch, dimension) in float32. The targets are zeros.
+        Every example in a client's batch is the minimizer of that client's objective. The features have the shape
+        (clients, batch, dimension) in float32. The targets are zeros.
         """
         client_grid = np.broadcast_to(clients[:, None], positions.shape)
         return Examples(self.centers.astype(np.float32)[client_grid], np.zeros(positions.shape, np.int64))
@@ -107,14 +108,14 @@ class Quadratic:
 
     @property
     def num_clients(self) -> int | None:
-        """The number of clients, which equals the number of quadratic objectives in `centers`."""
+        """The number of clients. Each entry of `centers` is the minimizer of one client's quadratic objective."""
         return len(self.centers)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each invalid option of the quadratic problem."""
         count = len(self.centers)
         if not count or not self.centers[0]:
-            yield "centers", "give at least one center with at least one number, e.g. [[0.0], [2.0]]"
+            yield "centers", "give at least one center (a client's non-empty optimum), e.g. [[0.0], [2.0]]"
             return
         dimension = len(self.centers[0])
         for index, center in enumerate(self.centers):

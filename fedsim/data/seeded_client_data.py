@@ -66,10 +66,11 @@ class SeededClientData:
         return Examples(x, y)
 
     def batches(self, clients: Integers, positions: Integers, sizes: Integers, round: int, first: int) -> Examples:
-        """Return the training batches of several clients and local steps, each with its own random seed.
+        """Return the training batches of several clients and local steps, with separately seeded random augmentation.
 
-        `positions` has the shape (clients, steps, batch) and `sizes` has (clients, steps). They describe the local
-        steps `first`, `first` + 1, and so on. The returned arrays have the shape (clients, steps * batch, ...).
+        `positions` (clients, steps, batch) holds indices into each client's own examples. `sizes` (clients, steps)
+        holds the number of examples that each batch really uses. `round` and `first`, the number of the first local
+        step, seed the augmentation. The returned arrays have the shape (clients, steps * batch, ...).
         """
         examples, used_randomness = self._read_examples_and_detect_randomness(
             clients, positions.reshape(len(clients), -1)
@@ -96,7 +97,9 @@ class SeededClientData:
             return examples, get_random_generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
-        """Reject data whose `rows()` uses randomness that fedsim cannot seed. `source` names the data in the error.
+        """Check that a custom dataset's `rows()` method returns the same examples when it is called twice.
+
+        This rejects randomness that fedsim cannot seed. `source` is the dataset's name in the error message.
 
         Raises
         ------
@@ -111,7 +114,7 @@ class SeededClientData:
             with rejecting_unseeded_generators():
                 # The first call may import torch, whose generator cannot be seeded before that.
                 _, first, second = (
-                    _convert_to_bytes(self._read_examples_and_detect_randomness(clients, positions)[0])
+                    _convert_examples_to_bytes(self._read_examples_and_detect_randomness(clients, positions)[0])
                     for _ in range(3)
                 )
         except UnseededError as error:
@@ -128,7 +131,7 @@ class SeededClientData:
 
 
 class _NoExamplesError(TypeError):
-    """Custom client data returned something other than examples."""
+    """A custom dataset gave a value that is neither a tuple (x, y) nor `Examples` where examples were expected."""
 
 
 def _as_examples(value: Any, name: str) -> Examples:
@@ -147,5 +150,5 @@ def _copy_examples(examples: Examples) -> tuple[npt.NDArray[Any], npt.NDArray[An
     return np.array(examples.x), np.array(examples.y)
 
 
-def _convert_to_bytes(examples: Examples) -> tuple[bytes, bytes]:
+def _convert_examples_to_bytes(examples: Examples) -> tuple[bytes, bytes]:
     return np.asarray(examples.x).tobytes(), np.asarray(examples.y).tobytes()

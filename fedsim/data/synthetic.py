@@ -132,7 +132,7 @@ class SyntheticData:
 
     @property
     def num_clients(self) -> int:
-        """The number of clients."""
+        """The number of clients in the synthetic dataset."""
         return self.law.clients
 
     @property
@@ -142,12 +142,12 @@ class SyntheticData:
 
     @property
     def num_classes(self) -> int:
-        """The number of classes."""
+        """The number of classes in the synthetic dataset."""
         return self.law.classes
 
     @property
     def nbytes(self) -> int:
-        """The total size of the stored arrays in bytes."""
+        """The memory that the synthetic dataset takes, in bytes. Only client sizes and the test set are stored."""
         test = 0 if self.test is None else self.test.x.nbytes + self.test.y.nbytes
         return self.num_examples.nbytes + test
 
@@ -238,8 +238,9 @@ def _generate_examples(
 def _draw_client_means_and_classifiers(config: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
     """Draw each synthetic client's feature mean, and the linear classifier that generates its labels.
 
-    The means have the shape (clients, dimension). The models have the shape (clients, dimension + 1, classes), are in
-    units of `_MODEL_UNIT`, and have the bias as their last row.
+    The means have the shape (clients, dimension). The classifiers have the shape (clients, dimension + 1, classes),
+    with the bias in the last row. Their weights are stored as whole numbers; multiply them by `_MODEL_UNIT` to get the
+    real values.
     """
     size = (config.dimension + 1) * config.classes
     if config.iid:
@@ -281,9 +282,10 @@ def _generate_example_block_in_place(
 
 
 def _draw_standard_normals(key: int, at: Any, size: int) -> Floats:
-    """Return `size` standard normal numbers for each index in `at`. They depend only on `key` and the index.
+    """Return `size` standard normal random numbers for each index in `at`, such as each client index.
 
-    `at` is an array of indices, or a tuple of such arrays that broadcast together.
+    The numbers depend only on the seed `key` and the index, so they can be generated again in any order. `at` is an
+    array of indices, or a tuple of such arrays that broadcast together.
     """
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = draw_random_bits(key, *coordinates, np.arange(-(-size // 4)))
@@ -302,8 +304,8 @@ def _compute_normal_quantiles() -> Floats:
 def _iterate_example_blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
     """Group the clients' synthetic examples into blocks that are generated together, smallest clients first.
 
-    For each block, yield the client indices, the example indices with shape (clients, examples), and a mask that is
-    False where an index is beyond a client's last example.
+    For each block, yield three arrays: the client indices, the example indices with shape (clients, examples), and a
+    mask of that shape. Clients with fewer examples are padded, and the mask is False for the padding.
     """
     order = np.argsort(counts, kind="stable")
     start = 0

@@ -122,7 +122,10 @@ class Table(DatasetConfig):
 
     @property
     def text_columns(self) -> dict[str, str]:
-        """The names of the table columns to tokenize, in a dict by option: `text`, or `prompt` and `response`."""
+        """The table columns to tokenize for a language model, as a dict from scenario key to column name.
+
+        The keys are either `text`, or `prompt` and `response`.
+        """
         named = {"text": self.text, "prompt": self.prompt, "response": self.response}
         return {key: name for key, name in named.items() if name is not None}
 
@@ -132,7 +135,10 @@ class Table(DatasetConfig):
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or name the column of client ids in `client`"
         if self.client is not None and not isinstance(self.partition, Iid):
-            yield "partition", f"the column {self.client} already assigns the rows; remove `partition` or `client`"
+            yield (
+                "partition",
+                f"the column {self.client} already assigns rows to clients; remove `partition` or `client`",
+            )
         for index, name in enumerate(self._listed_feature_names):
             if name in self._listed_feature_names[:index]:
                 yield f"features.{index}", f"the column {name} is listed twice; remove the duplicate"
@@ -198,7 +204,8 @@ class Table(DatasetConfig):
     def find_warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, warning) pairs for dropped columns and rows, and for likely mistakes in the table.
 
-        The parameters are those of `load`.
+        Relative paths start at `folder`. `seed` determines the test split. `answers` is the kind of model output that
+        the scenario's loss expects, such as `classes`, or None if the scenario names no loss.
         """
         with suppress(ScenarioError):  # Validation or the run reports it.
             table = self._parse_table(folder)
@@ -294,7 +301,7 @@ class Table(DatasetConfig):
     def _assign_rows_to_clients_and_test(
         self, table: ParsedTable, seed: int, folder: str, answers: str | None
     ) -> Partitioned:
-        """Decide which table rows form the test set and which client gets each other row, before encoding features."""
+        """Split the table's rows into a test set and the clients' training sets. The features are encoded later."""
         label, main = table.label, table.num_main_rows
         rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
         if label.texts is not None:

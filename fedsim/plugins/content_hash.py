@@ -76,7 +76,7 @@ def hash_examples(target: Any) -> str:
             return digest
     hasher = sha256()
     with seeding_global_generators(0), tracking_total_loaded_size():  # items may use random transforms
-        digest = hasher.hexdigest()[:16] if _update_hash(hasher, target) else ""
+        digest = hasher.hexdigest()[:16] if _add_data_to_hash(hasher, target) else ""
     if is_cacheable:
         # Hash the object's state last, because the dataset may have cached items in the meantime.
         _hash_cache[target] = hash_object_contents(target), digest
@@ -93,7 +93,7 @@ def hash_example_sample(target: Any) -> str:
     hasher = sha256()
     with seeding_global_generators(0):
         sample = _summarize_datasets_for_hashing(target)
-        return hasher.hexdigest()[:16] if sample is not target and _update_hash(hasher, sample) else ""
+        return hasher.hexdigest()[:16] if sample is not target and _add_data_to_hash(hasher, sample) else ""
 
 
 def _summarize_datasets_for_hashing(value: Any) -> Any:
@@ -115,7 +115,7 @@ _hash_cache: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
 """The cached hash of each dataset, whose items may be slow to load, with a hash of the object's state at that time."""
 
 
-def _update_hash(hasher: Any, value: Any) -> bool:
+def _add_data_to_hash(hasher: Any, value: Any) -> bool:
     """Feed the contents of a dataset, an array or a container of them into `hasher`, to identify the data.
 
     Return False if the value cannot be hashed.
@@ -130,7 +130,7 @@ def _update_hash(hasher: Any, value: Any) -> bool:
         return _hash_dataset_examples(hasher, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
         hasher.update(f"({len(value)})".encode())
-        return all(_update_hash(hasher, part) for part in value)
+        return all(_add_data_to_hash(hasher, part) for part in value)
     array = as_array(value)
     if array.dtype.hasobject and _get_package_name_of_object(value) == "pandas":  # text, dates, lists
         array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
@@ -147,13 +147,13 @@ def _hash_dataset_examples(hasher: Any, dataset: Any) -> bool:
     The examples are also cached for loading later, unless the dataset applies random transforms.
     """
     if (cached := get_cached_examples(dataset)) is not None:
-        return all(_update_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
+        return all(_add_data_to_hash(hasher, (np.asarray(x), y)) for x, y in zip(cached.x, cached.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
     pairs = None if hasattr(dataset, "tensors") or has_random_generator(dataset) else CachedExamples(len(dataset))
     states = get_random_generator_states()
     for index in range(len(dataset)):
         item = dataset[index]
-        if not _update_hash(hasher, item):
+        if not _add_data_to_hash(hasher, item):
             return False
         if pairs is not None and (
             (index == 0 and get_random_generator_states() != states) or not _try_to_cache_example(pairs, item)
@@ -188,7 +188,7 @@ def _try_to_cache_example(pairs: CachedExamples, item: Any) -> bool:
 
 def _hash_named_value(hasher: Any, name: str, value: Any) -> bool:
     hasher.update(f"{name} ".encode())
-    return _update_hash(hasher, value)
+    return _add_data_to_hash(hasher, value)
 
 
 def _get_package_name_of_object(value: Any) -> str:

@@ -63,8 +63,8 @@ def format_error(error: BaseException) -> str:
 def running_user_code(label: str, *key: int) -> Iterator[None]:
     """Turn any exception of user code inside this block into a PluginError whose message starts with `label`.
 
-    fedsim's own errors pass through. Inside the block, unseeded random generators are rejected. If a `key` is given,
-    the global generators are seeded with it.
+    fedsim's own errors are raised unchanged. Inside the block, creating a random generator without a seed is an error.
+    If `key` is given, it seeds the global random generators of Python, NumPy and PyTorch.
     """
     try:
         with rejecting_unseeded_generators(), seeding_global_generators(*key) if key else nullcontext():

@@ -97,7 +97,7 @@ def _unpickle_plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginR
     return extension_point.get_config_class(plugin_ref)(**values)
 
 
-def _get_no_scenario_keys(value: Any) -> Collection[str]:
+def _return_empty_key_list(value: Any) -> Collection[str]:
     return ()
 
 
@@ -119,7 +119,7 @@ class ExtensionPoint:
     description: str
     build_config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
     accepts_value: Callable[[Any], bool] | None = field(default=None, repr=False)
-    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_get_no_scenario_keys, repr=False)
+    get_kept_keys: Callable[[Any], Collection[str]] = field(default=_return_empty_key_list, repr=False)
 
     def list_installed_names(self) -> Collection[str]:
         """Return the plugin names that installed packages have registered for this extension point."""
@@ -135,10 +135,10 @@ class ExtensionPoint:
         )
 
     def resolve_config_class(self, name: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
-        """Load a plugin by its reference or from a Python object, and return the config class generated for it.
+        """Load a plugin from a reference such as `./file.py:Name` or from a Python object, and return its config class.
 
-        `keys` are the other keys of its scenario section. If the object is a dataset, `hashing` says how many of its
-        examples are read to identify it.
+        `keys` are the option names that the scenario sets next to the plugin. If the plugin is a dataset object,
+        `hashing` says how many of its examples are hashed to identify the data.
 
         Raises
         ------
@@ -201,9 +201,9 @@ def build_invalid_plugin_error(
 def check_plugin_subclass(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, bases: type | tuple[type, ...], needs: str
 ) -> type[Any]:
-    """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
+    """Check that a plugin class is a concrete frozen dataclass derived from one of `bases`, and return the class.
 
-    `needs` names the required methods for the error message, as in "a rule must define start, ask and step".
+    `needs` is the error text for a class that lacks required methods, such as "a rule must define start, ask and step".
     """
     cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
@@ -243,15 +243,15 @@ def build_plugin_config(
     wrapped_methods: Sequence[str] = (),
     replaceable_keys: Collection[str] = (),
 ) -> type:
-    """Build the config class of a plugin: a subclass of `base` with the plugin's options as fields.
+    """Build the dataclass that holds a plugin's scenario section: a subclass of `base` with one field per option.
 
     Parameters
     ----------
-    key : the key that holds the reference.
-    options : the arguments of the user's code.
+    key : the scenario key whose value names the plugin, such as `dataset`.
+    options : the parameters of the user's class or function that the scenario can set.
     methods : methods that override those of `base`.
     wrapped_methods : methods of `base` whose exceptions are reported with the user's file and line.
-    replaceable_keys : keys of `base` that a plugin's option of the same name may replace.
+    replaceable_keys : fields of `base` that a plugin may redefine as its own options. Other name clashes are errors.
     """
     base_keys = {f.name for f in fields(base)} if is_dataclass(base) else set()
     options = [option for option in options if not (option.is_from_kwargs and option.name in base_keys)]
@@ -272,7 +272,9 @@ def build_plugin_config(
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
-        definition = field() if default is MISSING else field(default_factory=partial(_return_unchanged, default))
+        definition = (
+            field() if default is MISSING else field(default_factory=partial(_return_argument_unchanged, default))
+        )
         config_fields.append((option.name, option.annotation, definition))
     namespace: dict[str, Any] = {
         "plugin_ref": plugin_ref,
@@ -302,7 +304,10 @@ def build_plugin_config(
 
 
 def _has_config_attribute(base: type, name: str) -> bool:
-    """Return whether the config class `base`, or `PluginConfig`, has a method or attribute called `name`."""
+    """Return whether a name is already taken by a method or attribute of `base` or `PluginConfig`.
+
+    A plugin's options become fields of a subclass of these classes, so an option with such a name would clash.
+    """
     return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 
 
@@ -313,7 +318,7 @@ def _get_own_docstring(target: Any) -> str:
     return "" if not text or (is_dataclass(owner) and text.startswith(f"{owner.__name__}(")) else text
 
 
-def _return_unchanged(value: Any) -> Any:
+def _return_argument_unchanged(value: Any) -> Any:
     return value
 
 
@@ -378,9 +383,9 @@ def _resolve_type_hints(target: Any) -> dict[str, Any]:
 
 
 def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
-    """Resolve the annotations of a class or function one at a time, using Any for those that cannot be resolved.
+    """Evaluate the type annotations of a plugin class or function one at a time, using `Any` for those that fail.
 
-    For a class, Any is written back to its annotations, because other code resolves them from the class.
+    For a class, `Any` also replaces the failed entry in `__annotations__`, so that later lookups do not fail again.
     """
     hints: dict[str, Any] = {}
     for definer in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):

@@ -12,10 +12,11 @@ LISTING_FUNCTIONS = ("iter_modules", "walk_packages")
 
 @lru_cache(maxsize=1024)
 def find_imports(text: bytes, package: str) -> tuple[str, ...]:
-    r"""Return the dotted names that source code imports, also inside functions. Invalid code imports nothing.
+    r"""Return the names of the modules that Python source code imports, also inside functions.
 
-    `package` is the module's package. A relative import is resolved from the top of the folder and keeps one leading
-    dot. A name that is computed at run time is returned as its known prefix followed by `*`.
+    Source code with a syntax error gives no names. `package` is the package that contains the source file. A relative
+    import is returned as its full dotted path from the plugin's folder, marked with one leading dot. A name that is
+    computed at run time is returned as its known prefix followed by `*`.
 
     >>> find_imports(b"import numpy as np\nfrom ..layers import head", "pkg.sub")
     ('numpy', '.pkg.layers', '.pkg.layers.head')
@@ -70,11 +71,10 @@ def _find_dynamic_import(call: ast.Call) -> str:
 
 
 def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
-    """Find, without running any code, the constant start of the module name in a call of `import_module`.
+    """Find the constant start of the module name in a plugin's call of `import_module`, without running any code.
 
-    Return the known prefix, and whether that prefix is the whole string.
-
-    The module's own name is left out: `__name__ + ".small"` gives the relative name `.small`.
+    Return that prefix, and whether the prefix is the whole name. `__name__` is treated as an empty string, so `__name__
+    + ".small"` gives the relative name `.small`.
     """
     prefix = ""
     for part in parts:

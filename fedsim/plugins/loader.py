@@ -36,8 +36,8 @@ class ModuleSource:
     Attributes
     ----------
     path, text : the file and its contents.
-    package : the folder of a package (empty if it has no folder), or None for a plain module.
-    script_package : the package whose modules this one may import by bare name, as a script does; or empty.
+    package : if the module is a package, its folder (empty if it has none). None if the module is not a package.
+    script_package : the package that is also searched when this module runs a plain `import name`; or empty.
     """
 
     path: str
@@ -72,7 +72,7 @@ class _UserModuleLoader:
         exec(self.get_code(self._name), module.__dict__)
 
     def get_code(self, name: str) -> CodeType:
-        """Compile the module's source code to a code object."""
+        """Compile the source code of a plugin module, and return the code object for Python's import system."""
         # dont_inherit: this file's `from __future__` must not apply to user code.
         return compile(self._source.text, self._source.path or f"<{name}>", "exec", dont_inherit=True)
 
@@ -81,7 +81,7 @@ class _UserModuleLoader:
         return self._source.text.decode("utf-8", "replace")
 
     def is_package(self, name: str) -> bool:
-        """Return whether the module is a package."""
+        """Return whether the plugin module that is being imported is a package, and so can have submodules."""
         return self._source.package is not None
 
 
@@ -175,7 +175,7 @@ class _PluginImportlib(ModuleType):
         return getattr(importlib, name)
 
     def import_module(self, name: str, package: str | None = None) -> ModuleType:
-        """Import a module by name, looking in the user's folder before the usual places."""
+        """Import a module for plugin code, searching the plugin's own folder before `sys.path`."""
         top_name, dot, rest = name.partition(".")
         local_name = (
             _resolve_user_module_name(*self._where, top_name) if top_name else None
@@ -199,8 +199,8 @@ class ModuleFolder:
     Attributes
     ----------
     path : the folder.
-    prefix : the private package name that is put before the modules' names. Empty for an ordinary import.
-    script_package : the subpackage whose modules can be imported by bare name, as from a script in it; or empty.
+    prefix : a private package name that is put before each module's name to avoid clashes. Empty for ordinary imports.
+    script_package : the subpackage that is also searched for a plain `import name`, as a script's folder is; or empty.
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
@@ -212,7 +212,7 @@ class ModuleFolder:
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
     def has_module(self, top_name: str) -> bool:
-        """Return whether this folder has a top-level module of this name.
+        """Return whether a plugin folder contains a top-level Python module of the given name.
 
         A subfolder without `__init__.py` does not count if an installed package has the same name.
         """
@@ -254,7 +254,10 @@ class ModuleFolder:
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
     def read_module(self, dotted: str) -> ModuleSource | None:
-        """Read a module's source, and record it to detect later edits. Return None if there is no such module."""
+        """Return the source code of a module in a plugin folder, or None if there is no such module.
+
+        The source is also recorded, so that later edits to the file can be detected.
+        """
         source = self._read_source(dotted)
         if source is not None and source.path:
             self.loaded[dotted] = source
@@ -276,9 +279,9 @@ class ModuleFolder:
         return [source.path for source in self.loaded.values() if not _is_source_file_unchanged(source)]
 
     def collect_sources(self, dotted: str) -> dict[str, ModuleSource]:
-        """Return the source code of a module and of all modules that it imports from this folder, by name.
+        """Return the source code of a plugin module and of the modules that it imports from its own folder.
 
-        The imports are found by parsing, also inside functions. Nothing is executed.
+        The result is a dict by module name. Imports are found by parsing, also inside functions. Nothing is executed.
         """
         sources: dict[str, ModuleSource] = {}
         waiting = [*_list_module_and_parents(dotted)]
@@ -292,17 +295,17 @@ class ModuleFolder:
         return dict(sorted(sources.items()))
 
     def _find_local_imports(self, source: ModuleSource, dotted: str) -> list[str]:
-        """Return the modules of this folder that a module imports, as dotted names relative to the folder."""
+        """Return the dotted names of the modules that a plugin module imports from its own folder."""
         modules = []
         for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
             top_name, dot, rest = name.partition(".")
             # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
             local_name = self.resolve_top_level_import(top_name) if top_name and "*" not in top_name else top_name
             used = "" if local_name is None else f"{local_name}{dot}{rest}".lstrip(".")
-            modules += self._list_modules(used[:-1]) if used.endswith("*") else [used] if used else []
+            modules += self._list_modules_with_prefix(used[:-1]) if used.endswith("*") else [used] if used else []
         return modules
 
-    def _list_modules(self, start: str) -> list[str]:
+    def _list_modules_with_prefix(self, start: str) -> list[str]:
         """Return the modules in this plugin folder whose names begin with a prefix, including their submodules."""
         package, dot, begins = start.rpartition(".")
         base = os.path.join(self.path, *package.split("."))
@@ -312,13 +315,15 @@ class ModuleFolder:
         return [
             name
             for module in modules
-            for name in ([module] if self.find_module_file(module) else []) + self._list_modules(f"{module}.")
+            for name in ([module] if self.find_module_file(module) else [])
+            + self._list_modules_with_prefix(f"{module}.")
         ]
 
     def needs_script_style_imports(self, dotted: str) -> bool:
-        """Return whether a module inside a package must be loaded like a script for its imports to work.
+        """Return whether a user's module inside a package needs its own folder to be searched for imports.
 
-        That is the case if it, or a module that it imports, imports a file next to it as `import sibling`.
+        This is needed if the module imports a neighboring file as a script would, with `import sibling`. It is also
+        needed if one of the imported modules does so.
         """
         sources = self.collect_sources(dotted)
         bare = {name.partition(".")[0] for source in sources.values() for name in find_imports(source.text, "")}
@@ -360,7 +365,10 @@ def _list_module_and_parents(dotted: str) -> list[str]:
 
 
 def find_import_root(file: str) -> tuple[str, str]:
-    """Return the import root of a file and its dotted name. The root is the folder above its top-level package."""
+    """Return the folder from which a Python file must be imported, and the file's dotted module name.
+
+    For a file in a package, that folder is the one above the top-level package.
+    """
     folder, name = os.path.split(file)
     parts = [name.removesuffix(".py")]
     if parts == ["__init__"]:
@@ -395,10 +403,11 @@ def get_module_folder(path: str, beside: str = "") -> ModuleFolder:
 
 
 def get_module_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
-    """Return the `ModuleFolder` from which a file is imported, and the file's dotted name in it.
+    """Return the importer (`ModuleFolder`) for a user's plugin file, and the file's dotted module name.
 
-    A file inside a package may import its siblings as a module does (absolute or relative), or as a script does (by
-    bare name). A script gets a separate `ModuleFolder`, because a bare name can mean a different file there.
+    A file inside a package can import a neighboring file in two styles: as a module (`from . import utils`), or as a
+    script (`import utils`). A file in script style gets its own importer, because `utils` can mean a different file in
+    each folder.
     """
     where, dotted = find_import_root(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
@@ -407,13 +416,19 @@ def get_module_folder_for_file(file: str) -> tuple[ModuleFolder, str]:
 
 
 def import_from_folder(folder: ModuleFolder, dotted: str) -> ModuleType:
-    """Import a module from a folder of user code. The module may not create unseeded random generators."""
+    """Import a plugin module from a user's folder.
+
+    The import fails if the module creates a random generator without a seed, which would make runs irreproducible.
+    """
     with rejecting_unseeded_generators():
         return importlib.import_module(folder.get_full_module_name(dotted))
 
 
 def register_transferred_source_code(sources: Sources) -> None:
-    """Make the source code that another process sent importable here, unless the module is already importable."""
+    """Make plugin source code that was received from another process importable in this process.
+
+    Nothing changes if the plugin's module is already importable.
+    """
     _install_import_hooks()
     tops = {name.partition(".")[0] for name in sources}
     missing = {top for top in tops if top == PACKAGE or top in _finder.received or not is_module_importable(top)}

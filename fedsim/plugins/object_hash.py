@@ -19,8 +19,8 @@ PROTOCOL = 5
 def hash_object_contents(target: Any) -> str:
     """Return a hash of everything an object holds: values, arrays, and the code and closures of functions.
 
-    The hash is valid only in this process, because opaque objects such as open files count by their identity. It is
-    empty if the object cannot be inspected.
+    The hash is valid only in this process, because opaque objects such as open files are hashed by their `id()`. The
+    hash is empty if the object cannot be inspected.
     """
     writer = _HashingWriter()
     try:
@@ -60,7 +60,8 @@ class _ContentHashingPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Tell pickle how to serialize an object for hashing, even if it is a local function or an open file.
 
-        The object's state comes last in the returned tuple, because the state may contain reference cycles.
+        The object's attributes go into the `state` item of the returned reduce tuple, where pickle can handle reference
+        cycles.
         """
         if isinstance(value, ModuleType):
             return str, (value.__name__,)

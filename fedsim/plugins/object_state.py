@@ -35,16 +35,16 @@ CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
 
 
 def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
-    """Return a hash of each named value, so that later changes to the state of user code can be detected.
+    """Hash each variable in `values`, so that a later call can detect whether user code has changed it.
 
-    Arrays count by their whole contents. Opaque objects, such as open files, count only by their type. `known` holds
-    the ids of objects whose values are ignored, such as a module's parameters.
+    An array is hashed with all its contents. For an opaque object, such as an open file, only the type is hashed.
+    `known` holds the `id()` of each object whose contents are ignored, such as a model's parameters.
 
     >>> one, other = fingerprint_state({"a": [1, 2], "b": None}), fingerprint_state({"a": [1, 3], "b": None})
     >>> one["a"] == other["a"], one["b"] == other["b"]
     (False, True)
     """
-    return {name: _hash_value(value, known) for name, value in values.items()}
+    return {name: _hash_user_variable(value, known) for name, value in values.items()}
 
 
 def find_changed_variable_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
@@ -68,11 +68,10 @@ def hash_module_variables(owner: Any) -> dict[str, bytes]:
 
 
 def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield (file name, global variables) for each of the user's files that an object or a function depends on.
+    """Yield (file name, global variables) for each of the user's source files that a plugin depends on.
 
-    These are the file that defines the function or the object's class, and the files that it imports.
-
-    Only the user's own files count. Class attributes count as variables.
+    These files are the one that defines the plugin's function or class, and the user's files that it imports. The
+    attributes of classes in these files are included with the global variables.
     """
     first = getattr(owner if isinstance(owner, FunctionType) else type(owner), "__module__", None)
     waiting, seen = [first], set()
@@ -119,10 +118,10 @@ def _get_module_file(module: str) -> str:
     return getattr(sys.modules.get(module), "__file__", None) or "<none>"
 
 
-def _hash_value(value: Any, known: Collection[int]) -> bytes:
+def _hash_user_variable(value: Any, known: Collection[int]) -> bytes:
     for fast in (True, False):
         sink = _SizeLimitedHashWriter()
-        reader = _StateHashingPickler(sink, known)
+        reader = _VariableHashingPickler(sink, known)
         # Without pickle's memo, equal values give equal bytes even if they share parts. Cycles need the memo.
         reader.fast = fast
         try:
@@ -150,7 +149,7 @@ class _SizeLimitedHashWriter:
         self.digest.update(data)
 
 
-class _StateHashingPickler(pickle.Pickler):
+class _VariableHashingPickler(pickle.Pickler):
     """A pickler that serializes the state of user code for hashing, so that changes to it can be detected.
 
     It represents functions and classes by their source location, and arrays and tensors by a checksum.
@@ -162,9 +161,9 @@ class _StateHashingPickler(pickle.Pickler):
         self._checksums: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        """Tell pickle what to write in place of an object, such as a tensor's checksum, when user state is hashed.
+        """Replace an object by a short summary, such as a tensor's checksum, while a plugin's variables are hashed.
 
-        pickle does not call this method for numbers, strings and built-in containers, so they stay fast.
+        pickle does not call this hook for numbers, strings and built-in containers, so these are hashed quickly.
         """
         if value is tuple or type(value) in dispatch_table:  # the results below are built with `tuple`
             return NotImplemented

@@ -83,9 +83,9 @@ def seeding_global_generators(*key: int) -> Iterator[None]:
 
 
 def seed_generators(number: int) -> None:
-    """Seed the global generators of Python, NumPy and PyTorch with a number below 2**63.
+    """Seed the global random generators of Python, NumPy and PyTorch with a number below 2**63.
 
-    Call this only inside `restoring_global_generators`.
+    Call this only inside a `restoring_global_generators` block, which restores their previous states afterward.
     """
     random.seed(number)
     np.random.seed(number % 2**32)  # noqa: NPY002 - user code draws from the global generator
@@ -110,7 +110,7 @@ def holds_random_generator_lock() -> bool:
 
 
 def _install_unseeded_generator_checks() -> None:
-    """Patch the functions that seed generators from the operating system, so that they can reject user code."""
+    """Patch the seeding functions of random generators, so that they can raise an error if a plugin gives no seed."""
     torch: Any = sys.modules.get("torch")
     targets: list[tuple[Any, str, Callable[[Any], Any]]] = [
         (random.Random, "seed", _make_seed_method_require_seed),
@@ -153,7 +153,7 @@ def _make_entropy_source_reject_unseeded(get_entropy: Any, what: str) -> Any:
 def _is_unseeded_user_code(frame: FrameType) -> bool:
     """Return whether the stack frame that is creating a random generator is user code that passed no seed.
 
-    A call with `key` counts as seeded, because NumPy's Philox reads entropy even when it is given a key.
+    `numpy.random.Philox(key=...)` counts as seeded: it reads entropy from the system, but its key fixes its output.
     """
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back

@@ -57,14 +57,17 @@ class PythonObject:
 
 
 class ObjectReference(str):
-    """A plugin reference string that also holds the Python object that it names. Only the string is saved in files."""
+    """A string that names a plugin which was passed as a Python object, with that object attached to it.
+
+    When the scenario is saved to a file, only the string is written.
+    """
 
     __slots__ = ("target",)
     target: Any
 
     @classmethod
     def from_object(cls, text: str, target: Any) -> ObjectReference:
-        """Create a reference string that carries a Python object."""
+        """Create the string that names a plugin in a scenario, with the plugin's Python object attached to it."""
         reference = cls(text)
         reference.target = target
         return reference
@@ -83,9 +86,9 @@ class PluginRef:
     ----------
     text : the reference as written in the scenario.
     target : the class, function or object.
-    files : the source files that identify it, by names that are the same on every machine (`rule.py:Fading`).
-    module, name : how another machine imports it; empty if the object itself must be sent.
-    option_keys : the other keys of its section in the scenario.
+    files : the plugin's source files, by a machine-independent name such as `rule.py:Fading`.
+    module, name : the module and attribute that another machine imports. Empty if the object must be pickled instead.
+    option_keys : the names of the options that the scenario sets for the plugin.
     import_folder : the user's folder that it was imported from, if any.
     has_content_hash : whether `text` includes a hash of its contents, as for arrays.
     folder : the folder that relative paths in its options start from.
@@ -108,12 +111,12 @@ class PluginRef:
 
     @property
     def is_in_memory_object(self) -> bool:
-        """Whether the plugin is an in-memory object without a source file. Resuming then needs that object again."""
+        """Whether the plugin is a Python object without a source file. To resume a run, the user must pass it again."""
         return str(self.text).startswith(f"{OBJECT_PREFIX}:")
 
     @property
     def location(self) -> str:
-        """FILE:LINE of the plugin's definition, or its reference if the source is unknown."""
+        """Where the plugin is defined, as FILE:LINE, or else the plugin's name as written in the scenario."""
         return locate_definition(self.target) or str(self.text)
 
     def copy_plugin_object(self) -> Any:
@@ -125,14 +128,14 @@ class PluginRef:
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
     def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
-        """Return a copy of this plugin reference that also records which options the scenario sets for the plugin.
+        """Return a copy of this loaded plugin that records the names of the options that the scenario sets for it.
 
         The copy also records the folder against which relative paths in these options are resolved.
         """
         return replace(self, option_keys=keys, folder=os.path.abspath(folder))
 
     def collect_sources(self) -> dict[str, ModuleSource]:
-        """Return the source files that another machine needs to import the plugin, as they were imported here."""
+        """Return the plugin's source code as this process imported it, so that it can be sent to another machine."""
         if self.import_folder is None:
             return {}
         imported = self.import_folder.loaded  # a file may have been edited since, while the run goes on
@@ -174,20 +177,20 @@ class ValueWithSourceCode:
         self._value, self._sources = value, sources
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle_value_after_sources, (TransferredSources(self._sources), self._value)
+        return _unpickle_value_with_source_code, (TransferredSources(self._sources), self._value)
 
 
 class TransferredSources(dict[str, ModuleSource]):
     """A plugin's source code, packed for sending to a worker. Unpickling it makes the code importable there.
 
-    It is unpickled before the objects whose classes it defines.
+    The worker unpickles this source code first, and then the objects whose classes the code defines.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return register_transferred_source_code, (dict(self),)
 
 
-def _unpickle_value_after_sources(_: None, value: Any) -> Any:
+def _unpickle_value_with_source_code(_: None, value: Any) -> Any:
     return value
 
 
@@ -225,7 +228,8 @@ def _is_file_path(path: str) -> bool:
 def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
     """Import the plugin that a reference such as `./file.py:Name` names.
 
-    Files are relative to `folder`, and plain names are looked up in the entry point `group`.
+    A file path is relative to `folder`. A plain name is looked up among the Python entry points that installed packages
+    register in `group`.
 
     Raises
     ------
@@ -252,7 +256,7 @@ def resolve_reference(reference: str, folder: str, group: str) -> PluginRef:
 def _load_plugin_from_file(reference: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
-        python_files = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
+        python_files = [n for n in _list_folder_contents(os.path.dirname(file)) if n.endswith(".py")]
         raise InvalidPluginError(f"{file} {what}{did_you_mean(os.path.basename(file), python_files)}")
     if not file.endswith(".py"):
         raise InvalidPluginError(f"{file} is not a Python file; write file.py:Name")
@@ -320,7 +324,7 @@ def _get_plugin_from_module(module: ModuleType, name: str, where: str, path: str
     return target
 
 
-def _list_folder(folder: str) -> list[str]:
+def _list_folder_contents(folder: str) -> list[str]:
     try:
         return sorted(os.listdir(folder))
     except OSError:
@@ -370,10 +374,9 @@ def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]
 def build_plugin_ref_from_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
     """Return the `PluginRef` of a class, function or object that the user passed from Python as a plugin.
 
-    The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object.
-
-    `text` is the object's reference if that is known already. If the object is a dataset, `hashing` says how many of
-    its examples are hashed to identify it.
+    The plugin is identified by its source file if it has one, and is otherwise kept as an in-memory object. `text` is
+    the string that names the plugin in the scenario, if it has one already. If the plugin is a dataset object,
+    `hashing` says how many of its examples are hashed to identify the data.
     """
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")

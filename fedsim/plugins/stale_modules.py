@@ -57,7 +57,8 @@ def _compile_source(text: bytes) -> CodeType | None:
 def _read_cached_bytecode(module: ModuleType, written: int, size: int) -> CodeType | None:
     """Return the bytecode that a module had before its file was edited, by reading it from `__pycache__`.
 
-    Return None if the file's time and size are unchanged, or if Python may not have written the cache.
+    Return None if the source file's modification time and size are unchanged. Also return None if Python may not have
+    written a cache file for the module.
     """
     spec = module.__spec__
     # Other loaders, such as pytest's, rewrite the code that they compile.

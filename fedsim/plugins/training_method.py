@@ -18,9 +18,9 @@ from fedsim.plugins.reference import PluginRef
 
 
 def find_optional_train_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
-    """Return which of the optional parameters `shared` and `client` a user's `train` method accepts.
+    """Return which optional parameters, `shared` and `client`, a custom local training method declares.
 
-    Set `unbound` if the method's signature still includes `self`.
+    fedsim passes only the declared ones when it calls `train`. Set `unbound` if the signature still includes `self`.
     """
     # The required arguments are passed by position, so they may have any name.
     names = [*inspect.signature(train).parameters]

@@ -83,7 +83,7 @@ class TableCells:
     """Each column in chunks of joined cells. One Python string per cell would need ten times the memory."""
 
     def get_column(self, index: int) -> list[str]:
-        """Return the cells of a column as text, exactly as they appear in the file."""
+        """Return the cells of one column of a table file as text, exactly as they appear in the file."""
         chunks = self._chunks[index]
         return _END_OF_CELL.join(chunks).split(_END_OF_CELL) if chunks else []
 

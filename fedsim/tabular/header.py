@@ -21,14 +21,17 @@ _FRACTION = re.compile(r"\s*[-+]?[0-9]*[.,][0-9]+\s*")
 
 @dataclass(frozen=True)
 class TableHeader:
-    """The position and the column names of a table's header, for one candidate delimiter or Excel sheet.
+    """A candidate header row of a table file, with its position and column names.
+
+    Each possible delimiter or Excel sheet gives one candidate, and the likeliest candidate is used.
 
     Attributes
     ----------
-    start : the number of records above the data.
+    start : the index of the first data row, counting title rows and the header row.
     line : the line of the header.
     names : the column names; an unnamed column has the name "".
-    is_match : whether the header has the expected names, or the rows have the expected number of cells.
+    is_match : whether the header has the expected column names. For a file without a header row, whether the rows
+        have the expected number of cells.
     regularity : the share of the rows below that have as many cells as the header.
     """
 

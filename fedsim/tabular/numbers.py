@@ -82,8 +82,9 @@ def _normalize_unicode_character(character: str) -> str:
 class NumberParser:
     """Parses the columns of a table file as numbers, and detects whether they use a decimal point or a decimal comma.
 
-    A column such as 3,5 or 1,234.5 shows its decimal mark. A column such as 1,234 does not. It takes the mark from
-    `decimal`, or else from the other columns. If that does not settle the mark, the parser raises an error.
+    Values such as 3,5 or 1,234.5 reveal a column's decimal mark, but a value such as 1,234 is ambiguous. For an
+    ambiguous column, the parser uses the mark in `decimal`, or else the mark of the other columns. If neither is known,
+    the parser raises an error.
 
     Parameters
     ----------
@@ -97,13 +98,13 @@ class NumberParser:
         self._marks: set[DecimalMark] | None = None
 
     def parse(self, column: int) -> NumericColumn:
-        """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
+        """Parse a table column as numbers. Raise ReadError if it is unclear whether "." or "," is the decimal mark."""
         cells = self._cells.get_column(column)
         readings = _parse_with_decimal_point_or_comma(cells)
         if len(readings) == 1:
             return readings[0]
         point, comma = readings
-        row = int(np.flatnonzero(_mark_unequal_numbers(point.values, comma.values))[0])
+        row = int(np.flatnonzero(_compute_mask_of_unequal_numbers(point.values, comma.values))[0])
         mark = self._decimal or self._infer_file_decimal_mark(has_comma=any("," in cell for cell in cells))
         if mark is None:
             meanings = f"{point.values[row]:.15g} or {comma.values[row]:.15g}"
@@ -140,12 +141,12 @@ def _parse_with_decimal_point_or_comma(cells: Sequence[str]) -> list[NumericColu
         return [point]
     comma = _parse_numbers(cells, "comma")
     as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
-    if as_point == as_comma <= len(cells) / 2 and _mark_unequal_numbers(point.values, comma.values).any():
+    if as_point == as_comma <= len(cells) / 2 and _compute_mask_of_unequal_numbers(point.values, comma.values).any():
         return [point, comma]
     return [comma if as_comma < as_point else point]
 
 
-def _mark_unequal_numbers(one: Vector, other: Vector) -> Mask:
+def _compute_mask_of_unequal_numbers(one: Vector, other: Vector) -> Mask:
     different: Mask = (one != other) & ~np.isnan(one) & ~np.isnan(other)
     return different
 

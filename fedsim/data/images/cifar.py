@@ -109,10 +109,10 @@ class CifarDataset(DatasetConfig, ABC):
         """Return the folder that holds the CIFAR files, and the expected file names. The test file comes last."""
         version, subfolder, names = "binary", _BINARY_FOLDERS[self.num_classes], _FILE_NAMES[self.num_classes]
         root = self._download_source.folder if self.path is None else resolve_path(self.path, folder)
-        directory = _use_subfolder_if_present(root, subfolder)
+        directory = _get_subfolder_if_present(root, subfolder)
         if not any((directory / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _use_subfolder_if_present(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
+            other = _get_subfolder_if_present(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
             if any((other / name).is_file() for name in pickled):
                 version, directory, names = "python", other, pickled
         return directory, {f"{name} of CIFAR-{self.num_classes} ({version} version)": [name] for name in names}
@@ -138,7 +138,7 @@ class Cifar(CifarDataset):
         return self.classes
 
 
-def _use_subfolder_if_present(directory: Path, inner: str) -> Path:
+def _get_subfolder_if_present(directory: Path, inner: str) -> Path:
     """Return the subfolder `inner` if it exists, otherwise the folder itself."""
     return directory / inner if (directory / inner).is_dir() else directory
 

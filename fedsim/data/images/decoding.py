@@ -52,7 +52,7 @@ class ImageReader:
         return nullcontext()
 
     def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:
-        """Return image number `row`, resized. In training, `key` seeds its random crop and flip."""
+        """Read and resize the image file with index `row`. In training, `key` seeds its random crop and flip."""
         image, generator = self._decode(row), Random(key)
         if self.crop == "random" and training:
             image, box = image.crop(draw_random_crop(*image.size, generator)), None

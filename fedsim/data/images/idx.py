@@ -47,7 +47,10 @@ class IdxDataset(DatasetConfig, ABC):
         """Return the folder that holds the IDX files. A relative path starts at the scenario's `folder`."""
 
     def fix_orientation_and_labels(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Correct the images' orientation and make the labels start at 0. By default, nothing is changed."""
+        """Return images turned upright and labels that start at 0, for datasets such as EMNIST that need this.
+
+        Such datasets override this method. The default returns the images and labels unchanged.
+        """
         return x, y
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
@@ -86,7 +89,7 @@ class IdxDataset(DatasetConfig, ABC):
         return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     def _list_file_names(self) -> dict[str, list[str]]:
-        """Return the accepted names of each of the four IDX files, such as with and without `.gz`."""
+        """Return the accepted names of the training and test image and label files, with or without `.gz`."""
         kinds = {f"{prefix} {part}": (prefix, part) for prefix in self.file_prefixes for part in ("images", "labels")}
         return {
             description: [

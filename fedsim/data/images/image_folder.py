@@ -154,11 +154,13 @@ class ImageFolder(DatasetConfig):
 
 
 def _find_images(key: str, directory: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
-    """Yield the relative path of each image in a folder, split at the slashes. Other files are added to `skipped`.
+    """Yield the relative path of each image file in a dataset folder, as a sequence of path components.
+
+    The layout must be `class/file` or `client/class/file`. Files that are not images are added to `skipped`.
 
     Raises
     ------
-    ScenarioError : the folder cannot be listed, holds no images, or does not have one of the two layouts.
+    ScenarioError : the folder cannot be listed, holds no images, or has another layout.
     """
     first: list[str] = []
     try:

@@ -78,9 +78,9 @@ def assign_examples_by_shares(count: int, shares: npt.NDArray[np.float64]) -> In
 
 
 def top_up_small_clients(owners: Ints, clients: int, minimum: int, seed: int) -> Ints:
-    """Move random examples from the largest clients to the smallest, until each client has at least `minimum`.
+    """Move random examples from the largest clients to the smallest, until each has at least `minimum` examples.
 
-    The final sizes of the clients that give up examples differ by at most one.
+    The clients that give up examples all end with the same number of examples, to within one.
     """
     counts = np.bincount(owners, minlength=clients)
     missing = np.maximum(minimum - counts, 0)

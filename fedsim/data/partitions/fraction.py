@@ -36,7 +36,10 @@ class Fraction(PoolPartition):
         return owners
 
     def apply_label_changes(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients train on, after any label swaps by the nested partition (option `of`)."""
+        """Return the labels that the clients train on, after any label swaps that simulate concept shift.
+
+        The swaps come from the nested partition, which the option `of` names.
+        """
         used = self._draw_used_examples(len(labels), seed)
         original = labels[used]
         changed = self.of.apply_label_changes(original, owners[used], clients, seed)
@@ -48,7 +51,10 @@ class Fraction(PoolPartition):
 
     @property
     def needs_class_labels(self) -> bool:
-        """Whether the partition that divides the selected examples (the option `of`) needs class labels."""
+        """Whether class labels are needed to divide the sampled fraction of the data among the clients.
+
+        The nested partition, such as Dirichlet, decides this. The option `of` names that partition.
+        """
         return self.of.needs_class_labels
 
     @property

@@ -61,8 +61,8 @@ class LabelShares(PoolPartition):
 def assign_examples_by_label_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
     """Divide each label's examples among the clients in given proportions, and return each example's client.
 
-    `shares` has the shape (clients, classes), and its column c holds the proportions for label c.
-    `order` lists the examples sorted by label. A label whose shares have all underflowed to zero is divided evenly.
+    `shares[i, c]` is proportional to client i's part of label c. `order` holds the example indices, sorted by label. If
+    all shares of a label have underflowed to zero, its examples are divided evenly.
     """
     totals = shares.sum(axis=0)
     shares = np.where(totals > 0, shares, 1.0)

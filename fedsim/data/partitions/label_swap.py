@@ -86,6 +86,6 @@ class LabelSwap(PoolPartition):
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 
     def _draw_label_pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
-        """Draw a client's pair of different labels uniformly at random."""
+        """Draw uniformly at random the two different class labels that are swapped in one client's data."""
         first, second = create_generator(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
         return first, second

@@ -45,9 +45,10 @@ def partition_arrays(
 
     Parameters
     ----------
-    arrays : x and y; optionally x_test and y_test, and the column of the natural partition.
+    arrays : x and y; optionally x_test and y_test, and the client ids if the partition uses them.
     source, names : for error messages, the name of the file or function, and the names of all arrays in it.
-    test_fraction : the share held out if there is no x_test; stratified by label, or by client if they are natural.
+    test_fraction : the share held out if there is no x_test. It is stratified by client if the partition uses the
+        data's client ids, and otherwise by label.
     divisor : the features are divided by it. uint8 features need one, even if it is 1.
     is_regression : whether y holds regression targets even if all are whole.
     allow_token_ids : whether int64 features may be token ids. They then stay int64, unless they are divided.
@@ -119,9 +120,10 @@ def partition_arrays(
 def check_arrays(
     arrays: Mapping[str, Array | ArrayHeader], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
-    """Yield (scenario key, error message) pairs for arrays that are missing, or have a wrong dtype or shape.
+    """Yield (scenario key, error message) pairs for dataset arrays that are missing or have a wrong dtype or shape.
 
-    Headers are enough, so this works before the arrays are read. `column` is the column of the natural partition.
+    Only dtypes and shapes are used, so `arrays` may hold .npy headers instead of loaded arrays. `column` names the
+    array of client ids, if the partition needs one.
     """
     needed = ["x", "y"] + (["x_test", "y_test"] if "x_test" in arrays or "y_test" in arrays else [])
     missing = [name for name in (*needed[:2], *([column] if column else []), *needed[2:]) if name not in arrays]
@@ -284,7 +286,7 @@ def _read_client_ids(source: str, arrays: Mapping[str, Array], name: str) -> Arr
 
 
 def _find_first_noninteger_row(values: Array) -> int | None:
-    """Return the first row of a float array that is not a whole number of at most 2**53, or None."""
+    """Return the index of the first row in a float array that is fractional or too large (over 2**53), or None."""
     if values.dtype.kind != "f":
         return None
     broken = ~((np.floor(values) == values) & (np.abs(values) <= 2.0**53))

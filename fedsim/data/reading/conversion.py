@@ -148,7 +148,10 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
 
 
 def _is_whole_dataset(part: Any) -> bool:
-    """Return whether an element of a user's tuple is a whole dataset, as in (train, test), and not as in (x, y)."""
+    """Return whether an element of a tuple from a custom dataset is a whole dataset, and not a single array.
+
+    This tells a (train, test) tuple from an (x, y) tuple.
+    """
     if isinstance(part, list):
         return bool(part) and all(
             any(map(_is_array_or_list, entry)) if isinstance(entry, tuple) else _is_whole_dataset(entry)
@@ -198,7 +201,7 @@ def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) 
 
 
 def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> DatasetArrays:
-    """Reorder the feature columns of one dataset (`part`) to match those of another (`first`)."""
+    """Reorder the feature columns of a test set or a client's data (`part`) to match those of the dataset `first`."""
     if part.feature_names == first.feature_names or not part.feature_names or not first.feature_names:
         return part
     if set(part.feature_names) != set(first.feature_names):
@@ -280,7 +283,9 @@ def _append_client_test_sets(examples: DatasetArrays, tests: Sequence[Part]) -> 
     if not {"x", "y"} <= {*arrays} or not sum(counts):
         return examples
     if CLIENT_ID_ARRAY not in arrays:
-        raise InvalidPluginError("`test` has one test set per client, but there is no `client` array with client IDs")
+        raise InvalidPluginError(
+            "`test` has one test set per client, but the training data has no `client` array with client IDs; add one"
+        )
     owners = np.unique(arrays[CLIENT_ID_ARRAY])
     if len(owners) != len(tests):
         raise InvalidPluginError(
@@ -337,11 +342,11 @@ def resolve_column_names(columns: ColumnNames, available: Sequence[Any], what: s
         raise InvalidPluginError(
             f"{what} needs `label`, the column to predict; its columns are {join_names_for_message(available)}"
         )
-    _require_columns(available, replace(columns, label=label))
+    _require_named_columns_exist(available, replace(columns, label=label))
     return replace(columns, label=label)
 
 
-def _require_columns(available: Sequence[Any], columns: ColumnNames) -> None:
+def _require_named_columns_exist(available: Sequence[Any], columns: ColumnNames) -> None:
     for key, name in (
         ("label", columns.label),
         ("client", columns.client),
@@ -359,7 +364,7 @@ def select_feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> l
     ------
     InvalidPluginError : the columns are missing, do not hold numbers, or cannot be put side by side.
     """
-    _require_columns(list(read), ColumnNames(features=columns.features))
+    _require_named_columns_exist(list(read), ColumnNames(features=columns.features))
     names = list(columns.features or (name for name in read if name not in (columns.label, columns.client)))
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]

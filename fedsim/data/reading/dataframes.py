@@ -74,7 +74,7 @@ def convert_dataframe(
 
 
 def _find_duplicate_columns(names: Sequence[Any], columns: ColumnNames) -> list[Any]:
-    """Return the names of used columns that occur more than once."""
+    """Return the label, feature or client column names that occur more than once in a DataFrame."""
     used = {columns.label, columns.client, *(columns.features or names)}
     duplicates = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
     return [] if is_loading_saved_scenario() else [*duplicates]
@@ -160,9 +160,9 @@ def _reject_missing_values(column: pd.Series[Any], source: str, describe_row: Ca
 def _reject_numbers_written_as_text(
     column: pd.Series[Any], source: str, describe_row: Callable[[int], str], key: str, *more: Any
 ) -> None:
-    """Raise ScenarioError if most cells of a column are numbers that are stored as text, such as "1,501".
+    """Raise ScenarioError if most cells of a DataFrame column are numbers stored as text, such as "1,501".
 
-    `more` holds further regular expressions whose matches count as such numbers.
+    `more` holds extra regular expressions. A cell that matches one of them also counts as a number.
     """
     texts = [(row, cell.strip()) for row, cell in enumerate(column.iloc[:_SAMPLE_ROWS]) if isinstance(cell, str)]
     rows = [row for row, cell in texts if any(pattern.fullmatch(cell) for pattern in (_FORMATTED, *more))]
@@ -187,7 +187,7 @@ def convert_decimals_to_floats(frame: pd.DataFrame) -> pd.DataFrame:
 
 
 def _find_first_text_cell(column: pd.Series[Any]) -> tuple[int, Any, float]:
-    """Return the row and the value of the first cell that is not a number, and the share of such cells."""
+    """Find the first non-numeric cell in a DataFrame column. Return its row, its value and the non-numeric share."""
     from pandas import to_numeric
 
     wrong = np.flatnonzero((to_numeric(column, errors="coerce").isna() & column.notna()).to_numpy())

@@ -28,11 +28,12 @@ MAX_EXACT_FLOAT32_INTEGER = 2**24
 def pack_dict_inputs(data: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:
     """Pack each dict of input arrays that a custom dataset returned into a single array, with one row per example.
 
-    All parts (training set, test set, clients) are padded to the same length.
+    Sequences are padded to one length across the training set, the test set and all clients.
 
     Returns
     -------
-    The result in a form that `convert_dataset` reads, and its fields. Without dict inputs, `data` and None.
+    The packed data, and the `InputFields` that say which columns of the array hold which input.
+    If no input is a dict, the result is the unchanged `data` and None.
 
     Raises
     ------
@@ -68,7 +69,7 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
     for inputs, _ in parts:
         if set(inputs) != set(names):
             raise InvalidPluginError(
-                f"all parts of the data need the same inputs, but one x holds {', '.join(names)} and another "
+                f"all parts of the data need the same inputs, but one part has {', '.join(names)} and another "
                 f"{', '.join(inputs)}"
             )
     rows = {name: [_convert_input_to_arrays(name, inputs[name]) for inputs, _ in parts] for name in names}
@@ -83,7 +84,8 @@ def pack_and_pad_inputs(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tu
             if len(array) != len(y):
                 raise InvalidPluginError(f"{name} has {len(array)} rows, but y has {len(y)}; give one target per row")
     fields = tuple(
-        InputField(name, per_part[0].shape[1:], _choose_dtype(per_part)) for name, per_part in arrays.items()
+        InputField(name, per_part[0].shape[1:], _choose_model_input_dtype(per_part))
+        for name, per_part in arrays.items()
     )
     dtype = np.float32 if any(field.dtype == "float32" for field in fields) else np.int64
     for field in fields:
@@ -184,7 +186,7 @@ def _convert_tokenized_dataset(table: Any, columns: ColumnNames, convert: Conver
 def _convert_input_to_arrays(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
     """Convert one model input, such as `input_ids`, to an array, or to a list of arrays if its rows differ in length.
 
-    Strings are accepted only if `text` is true.
+    The values must be numbers. If the flag `text` is true, they may also be strings, such as class names.
     """
     try:
         array = as_array(value) if is_array(value) else None
@@ -235,7 +237,7 @@ def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -
     return padded
 
 
-def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]:
+def _choose_model_input_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]:
     kinds = {part.dtype.kind for part in parts}
     return "float32" if "f" in kinds else "bool" if kinds == {"b"} else "int64"
 
@@ -243,7 +245,8 @@ def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]
 def _has_removable_trailing_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
     """Return whether some token sequences end in padding that can be cut off without changing the loss.
 
-    Padding is where the attention mask is 0. It cannot be cut off if a target there is not -100 (ignored).
+    Padding is where the attention mask is 0. It can be cut off only if all its targets are -100, which the loss
+    ignores.
     """
     if not masks or masks[0].ndim != 2:
         return False

@@ -16,7 +16,7 @@ MAX_CHECKED_BYTES = 1 << 28
 
 
 class FileDataset(Hashable, Protocol):
-    """The interface of dataset configs whose files can be read, and so checked for damage, without partitioning.
+    """The interface of a dataset config whose files fedsim can read before a run, to check them for damage.
 
     The config must be hashable, because the result of the check is cached.
     """
@@ -28,7 +28,10 @@ class FileDataset(Hashable, Protocol):
 def check_file_integrity(
     data: FileDataset, folder: str, files: Sequence[Path], max_bytes: int = MAX_CHECKED_BYTES
 ) -> Iterator[str]:
-    """Yield an error message if a data file is damaged. Files with over `max_bytes` in total are not checked."""
+    """Yield an error message if one of a dataset's files is damaged.
+
+    To save time, the check is skipped if the files are larger than `max_bytes` in total.
+    """
     states = [path.stat() for path in files]
     if sum(state.st_size for state in states) <= max_bytes:
         yield from _find_read_errors(

@@ -18,7 +18,7 @@ from fedsim.data.reading.files import read_file_bytes
 
 @dataclass(frozen=True)
 class LeafUsers:
-    """The users of a LEAF dataset: their names, the features `x`, the labels `y`, and each example's user index."""
+    """The users (clients) of a LEAF benchmark dataset: names, features `x`, labels `y` and each example's user."""
 
     names: tuple[str, ...]
     x: npt.NDArray[np.float32]
@@ -32,9 +32,9 @@ def list_json_files(folder: Path) -> list[Path]:
 
 
 def read_leaf_users(files: Sequence[Path], size: int, classes: int, max_users: int | None = None) -> LeafUsers:
-    """Read the examples of the first `max_users` users (default: all) from LEAF files, in file order.
+    """Read the examples of the first `max_users` users (default: all) from the JSON files of a LEAF dataset.
 
-    Each example has `size` features. Files after the last such user are not read.
+    Each example must have `size` features. The files are read in order, and reading stops once there are enough users.
 
     Raises
     ------

@@ -14,7 +14,10 @@ from fedsim.data.reading.table_file import is_parquet
 
 
 def read_table_as_in_version_0_2(path: Path, columns: ColumnNames) -> tuple[dict[str, Any], bool]:
-    """Read a table as fedsim 0.2 did. Return the arrays x, y and client, and whether y holds regression targets."""
+    """Read a data table with the parsing rules of fedsim 0.2, so that runs saved by that release load the same data.
+
+    Return the arrays x, y and client, and whether y holds regression targets.
+    """
     import pandas as pd
 
     try:

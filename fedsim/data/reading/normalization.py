@@ -34,7 +34,10 @@ class ChannelStatistics:
             yield "std", f"must have as many entries as `mean` ({len(self.mean)}), got {len(self.std)}"
 
     def to_arrays(self, channels: int) -> tuple[Vector, Vector]:
-        """Return the means and the standard deviations. Raise ScenarioError unless there is one per channel."""
+        """Return the per-channel means and standard deviations for normalizing features, as two arrays.
+
+        Raise ScenarioError if their length differs from the number of channels in the data.
+        """
         if len(self.mean) != channels:
             text = f"give one number per channel: expected {channels}, got {len(self.mean)}"
             raise ScenarioError(f"data.normalise.mean: {text}")
@@ -48,9 +51,9 @@ Normalization = ChannelStatistics | Literal["channel"] | None
 def normalize_data(data: Partitioned, normalization: Normalization) -> Partitioned:
     """Return client data whose training and test features are standardized per channel, as (x - mean) / std.
 
-    A channel is the first axis of an example: a color of an image, or one feature of a vector. `channel` computes the
-    mean and standard deviation (denominator n) over the training examples of all clients. A constant channel is divided
-    by 1.
+    A channel is an entry on an example's first axis: a color of an image, or one feature of a vector. `normalization`
+    either gives the mean and standard deviation, or is "channel". With "channel", both are computed over the training
+    examples of all clients (the variance has the denominator n). A constant channel is divided by 1.
 
     Raises
     ------

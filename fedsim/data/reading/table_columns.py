@@ -89,8 +89,8 @@ class ParsedTable:
 
     Attributes
     ----------
-    client : has values only for the rows of the first file.
-    num_main_rows : the number of rows from the first file.
+    client : the column of client ids, if any. It does not cover the rows of a separate test file.
+    num_main_rows : the number of rows from the main file (`data.path`), without those of a separate test file.
     dropped_columns : the reason for each column that is not used.
     warnings : pairs of a key under `data` and a warning message.
     """
@@ -131,8 +131,9 @@ def find_column(file: TableFile, name: str, key: str) -> int:
 class TableParser:
     """Parses a table file, and optionally a test file, into features, labels and client ids.
 
-    The fields are the options of the dataset `table`. `texts` maps the keys `text`, `prompt` and `response` to the
-    columns for a tokenizer. These columns replace the features, and need no label.
+    The fields hold the scenario's options for `data: {dataset: table}`. For a language model, `texts` maps each of the
+    options `text`, `prompt` and `response` to the name of a column to tokenize. With such text columns, the table needs
+    no feature columns and no label column.
     """
 
     files: Sequence[TableFile]
@@ -155,7 +156,7 @@ class TableParser:
             if file.total_line is not None:
                 self._warnings.append((key, f"line {file.total_line} of {file.path} holds totals and is left out"))
         unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
-        label = unlabeled if label_index is None else self._parse_label(self._read_column(label_index))
+        label = unlabeled if label_index is None else self._parse_label(self._read_train_and_test_column(label_index))
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
         features, dropped = (self._read_text_columns if self.texts else self._select_features)(
             {label_index, client_index}
@@ -169,7 +170,7 @@ class TableParser:
         num_main_rows = int(keep[: main.num_rows].sum())
         return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
 
-    def _read_column(self, index: int) -> Column:
+    def _read_train_and_test_column(self, index: int) -> Column:
         """Return the values of one table column: the rows of the training file, then those of the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
@@ -180,9 +181,9 @@ class TableParser:
         return main.describe_row(row) if row < main.num_rows else self.files[1].describe_row(row - main.num_rows)
 
     def _read_text_columns(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
-        """Read the table columns that will be tokenized, with their text unchanged.
+        """Read the raw text of the table columns that will be tokenized for a language model.
 
-        Also return a dict that gives, for each other column, the reason why it is not used.
+        Also return a dict from the name of each unused column to the reason why it is not used.
         """
         main, *others = self.files
         features = []
@@ -210,7 +211,7 @@ class TableParser:
                 if index not in others:
                     raise ColumnError(key, f"{name} is already used as the label, the client id or a feature")
                 others.remove(index)
-                features.append(self._parse_feature(self._read_column(index), key))
+                features.append(self._parse_feature(self._read_train_and_test_column(index), key))
             return features, {main.names[index]: "not among `features`" for index in others}
         features = []
         dropped: dict[str, str] = {}
@@ -228,7 +229,9 @@ class TableParser:
                 dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
             else:
                 features.append(
-                    self._parse_feature(column if len(self.files) == 1 else self._read_column(index), "path")
+                    self._parse_feature(
+                        column if len(self.files) == 1 else self._read_train_and_test_column(index), "path"
+                    )
                 )
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
         if not features:
@@ -360,9 +363,9 @@ class TableParser:
     def _select_complete_rows(
         self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None
     ) -> Mask:
-        """Return a mask of the table rows to keep, as `data.missing` says for rows with missing values.
+        """Return a mask of the table rows to keep, after applying the scenario's policy for missing values.
 
-        Missing features can be imputed, but missing labels and client ids cannot.
+        The option `data.missing` sets the policy. Missing features can be imputed, but labels and client ids cannot.
         """
         columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
             ("label", label),

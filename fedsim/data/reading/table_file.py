@@ -41,7 +41,7 @@ class Column:
     decimal_mark: DecimalMark = "point"
 
     def concatenate(self, other: Column) -> Column:
-        """Return a new column with the rows of `other` appended."""
+        """Return a new table column that holds this column's rows, followed by the rows of the column `other`."""
         values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
         return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.decimal_mark)
 
@@ -53,9 +53,9 @@ class TableFile:
     Attributes
     ----------
     names : the column names. As in pandas, the unnamed column k is called "Unnamed: k".
-    cells : returns a column as it was written, without reading it as numbers.
+    cells : a function that returns the raw text of a column's cells, given the column's index.
     lines : the line number of each row; None for Parquet.
-    total_line : the line of a row of totals that was left out.
+    total_line : the line number of a final "Total" row, if the file has one. That row is not read as data.
     """
 
     path: Path

@@ -21,8 +21,8 @@ class TextTable(EncodedTable):
 
     Attributes
     ----------
-    texts : the text of each row, by the key that names the column: `text`, or `prompt` and `response`.
-    max_length : the value of `data.max_length`.
+    texts : a dict from a column's role (`text`, `prompt` or `response`) to that column's text in each row.
+    max_length : the maximum number of tokens per example (`data.max_length`).
     """
 
     texts: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -50,7 +50,10 @@ def attach_text_columns(
     client_ids: tuple[str, ...] | None,
     limit: int | None,
 ) -> TextTable:
-    """Add a table's raw text columns to client data whose features are still row numbers, to tokenize them later."""
+    """Attach a table's raw text columns to its partitioned dataset, so that the texts can be tokenized later.
+
+    Until then, each example's features are only a placeholder: its row number in the table.
+    """
     texts = {
         key: [(column.categories or ())[index] for index in column.values.astype(np.int64)]
         for key, column in columns.items()

@@ -54,11 +54,11 @@ def convert_targets_to_classes_or_floats(
 ) -> TrainingTargets:
     """Decide whether targets are classes or real numbers, and convert the training and test targets accordingly.
 
-    With `is_regression`, they are always regression targets.
+    If `is_regression` is true, even whole numbers are treated as regression targets.
 
     Raises
     ------
-    ScenarioError : a target is not a finite float32, or all targets are -100.
+    ScenarioError : a target is not a finite float32, or all targets are -100 (ignored by the loss).
     """
     parts = {"y": _flatten_single_column_targets(y)} | (
         {} if y_test is None else {"y_test": _flatten_single_column_targets(y_test)}
@@ -111,7 +111,9 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
 
 
 def convert_labels_to_regression_targets(data: Partitioned) -> Partitioned:
-    """Convert classification data to regression data, by replacing each class index with its original number.
+    """Convert classification data to regression data, by replacing each class index with the label's numeric value.
+
+    The numeric value is the one in the user's data, before fedsim numbered the classes from 0.
 
     Raises
     ------

@@ -20,7 +20,7 @@ class OverlappingWindows(Partitioned):
 
     Attributes
     ----------
-    overlap : the number of preceding windows with which a window shares targets.
+    overlap : how many earlier examples (windows) have target tokens in common with each example.
     """
 
     overlap: int = 0
@@ -34,7 +34,7 @@ class WindowSplitter:
     ----------
     window : the number of tokens in an example.
     stride : the distance between the starts of two windows.
-    test_fraction : the share at the end of each client's tokens that is held out. No window crosses the cut.
+    test_fraction : the share at the end of each client's tokens that is held out. No window spans both parts.
     """
 
     window: int

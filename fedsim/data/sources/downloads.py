@@ -45,7 +45,7 @@ class Download:
         return compute_checksum(file, algorithm) == expected
 
     def fetch(self, folder: Path) -> Path:
-        """Download the file into a folder, unless it is already there, and return its path.
+        """Download one file of a dataset into a folder, unless it is already there, and return its path.
 
         Raises
         ------

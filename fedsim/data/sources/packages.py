@@ -64,10 +64,9 @@ def run_package_manager(command: Sequence[str], folder: Path, sdist_sha256: str 
 def _build_sdist_arguments(requirement: str, sha256: str, scratch: Path) -> list[str]:
     """Return pip's arguments for downloading a source distribution without running its `setup.py`.
 
-    `scratch` must be pip's PYTHONPATH.
-
-    `pip download` asks the build backend for the package's metadata, and setuptools answers by running `setup.py`. A
-    stand-in for setuptools answers instead. pip verifies the checksum first, so the archive cannot pick a backend.
+    `pip download` normally runs `setup.py` through setuptools to get the package's metadata. To prevent this, a dummy
+    `setuptools` package is written into the folder `scratch`, which the caller must put on pip's PYTHONPATH. pip
+    verifies the archive's checksum first, so a tampered archive cannot select another build backend.
     """
     name, _, version = requirement.partition("==")
     (scratch / "setuptools").mkdir()

@@ -143,7 +143,7 @@ class Source:
         return chosen if self.downloads else "packages"
 
     def _list_alternative_downloads(self) -> list[Sequence[Download]]:
-        """Return the alternative lists of files in which the publisher offers the dataset. Each list is complete."""
+        """Return the ways to download the dataset from its publisher. Each is a complete list of files."""
         return [file_set for file_set in (self.downloads, *([download] for download in self.alternatives)) if file_set]
 
     def _get_package_checksums(self) -> dict[str, str]:
