@@ -72,7 +72,8 @@ class CA2FL(Rule[CA2FLState]):
     def ask(self, state: CA2FLState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the sum of the differences between each client's new update and its cached update.
 
-        The model update uses the exact sum. The running mean uses a second sum, rounded like the cached updates.
+        The sum is requested twice. The exact sum gives the model update. The second sum rounds each update to its
+        storage precision, and is used to maintain the server's mean of the cached updates.
         """
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}

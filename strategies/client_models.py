@@ -23,7 +23,8 @@ class ClientModelState:
     Attributes
     ----------
     rounds : the round in which each client last participated, at first 0.
-    ahead : the model that participants receive minus the global model that is evaluated; None if they are the same.
+    ahead : the model that the server sends to participants, minus the global model that fedsim evaluates. It is None if
+        the two models are equal.
     """
 
     population: Population

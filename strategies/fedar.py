@@ -67,7 +67,10 @@ class FedAR(Rule[UpdateAges]):
         return UpdateAges(np.zeros(population.num_clients, np.int64), population)
 
     def ask(self, state: UpdateAges, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the sum of all clients' latest updates, each weighted by its client's weight and by gamma^age."""
+        """Request the sum of all clients' latest updates, each weighted by its client's weight and by gamma^age.
+
+        gamma is FedAR's decay factor, and age is the number of rounds since the client sent the update.
+        """
         weights = state.population.weights
         # Both are (N,). The ages are from the previous round, and an invited client that fails counts as absent.
         return {"update": LinearSum(weights, weights * self.gamma ** (state.ages + 1.0), over="all memories")}

@@ -73,5 +73,9 @@ class FedAU(Rule[IntervalEstimatorState]):
         return after, sums["update"] if len(cohort) else None
 
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
-        """Report each client's FedAU weight, and which clients have just been absent for `cutoff` rounds."""
+        """Report each client's FedAU aggregation weight, and which clients reached the absence limit in this round.
+
+        The weight is the mean number of rounds between a client's participations. Each gap is capped at `cutoff`
+        rounds.
+        """
         return participation_intervals.build_diagnostics(state, cohort, self.cutoff)

@@ -73,10 +73,10 @@ class FedAWE(ClientModelRule):
         )
 
     def build_instructions(self, state: ClientModelState, cohort: Cohort) -> ClientInstructions:
-        """Send the clients the difference between the last participants' average model and the global model.
+        """Send the clients the offset from the global model to the model that they should continue training from.
 
-        FedAWE's clients continue from that average. It differs from the global model only with `output: mean`, where
-        the global model is the mean of all clients' models.
+        FedAWE's clients continue from the average model of the previous participants. Usually this is the global model,
+        and no offset is sent. With `output: mean`, the global model is the mean of all clients' models instead.
         """
         return NO_INSTRUCTIONS if state.ahead is None else ClientInstructions({OWN_MODEL_OFFSET: state.ahead})
 

@@ -62,7 +62,8 @@ class FedNova(Rule[Population]):
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the client updates, each divided by FedNova's normalizer for its local steps.
 
-        All normalizers are scaled by one common factor, which cancels in `step`.
+        The normalizer measures a client's amount of local work. All normalizers are scaled by one common factor, which
+        does not change the final model update.
         """
         normalizers, _ = _compute_relative_normalizers(state, cohort)
         return {"update": LinearSum(state.weights[cohort.clients] / normalizers)}
@@ -81,14 +82,15 @@ class FedNova(Rule[Population]):
 def _compute_relative_normalizers(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
     """Return each participant's FedNova normalizer and effective number of local steps, on a common scale.
 
-    Both are divided by the normalizer for the largest number of steps. This divisor cancels in the update, and makes
-    the factors exactly 1 if all clients take the same number of steps.
+    FedNova divides each update by a normalizer, which measures the client's amount of local work. Both results are
+    relative to the normalizer of the client with the most steps. This scaling does not change the model update. It
+    makes the normalizers exactly 1 if all clients take the same number of steps.
     """
     if population.steps is None:
         return np.ones(len(cohort)), np.ones(len(cohort))
     max_steps, work = int(population.steps.max()), population.local_training
     if work is not None and work.uses_built_in_training and work.optimizer == "sgd":
-        normalizers, effective = _compute_normalizers_by_steps(
+        normalizers, effective = _compute_normalizer_per_step_count(
             work, 1 if work.has_constant_lr else cohort.round, max_steps
         )
     else:
@@ -98,7 +100,7 @@ def _compute_relative_normalizers(population: Population, cohort: Cohort) -> tup
 
 
 @lru_cache(maxsize=32)
-def _compute_normalizers_by_steps(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
+def _compute_normalizer_per_step_count(work: LocalTrainingConfig, round: int, max_steps: int) -> tuple[Vector, Vector]:
     """Return FedNova's normalizer and effective number of steps after 0, 1, ..., `max_steps` steps of SGD.
 
     The normalizer is the divisor of a client's update: the distance that its steps cover under a constant gradient.

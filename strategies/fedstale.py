@@ -117,8 +117,8 @@ class FedStaleState:
     ----------
     mean : the weighted mean of all clients' stored updates.
     inverse : provides the inverse participation probabilities.
-    auto : the estimate of beta, with `beta: auto`.
-    betas : each client's beta, with `beta: per_client`.
+    auto : the running estimate of beta, the weight of stale updates. It is set only with `beta: auto`.
+    betas : one beta per client. It is set only with `beta: per_client`.
     """
 
     mean: Vector
@@ -162,16 +162,18 @@ class FedStale(Rule[FedStaleState]):
             yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def get_option_needing_independence(self) -> str | None:
-        """Return the option name "beta" if FedStale estimates beta, which assumes independent client participation.
+        """Return "beta" if this option is estimated by a formula that assumes that clients participate independently.
 
-        Return None for any other beta, or if the scenario lists the participation probabilities.
+        beta is FedStale's weight for stale updates. Return None if beta is not estimated in this way, or if the
+        scenario lists the participation probabilities.
         """
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     def is_unbiased(self) -> bool:
         """Return whether the expected update equals the update under full participation.
 
-        This requires `probabilities: known`, `on_empty: apply`, and a beta other than `auto`.
+        This needs known participation probabilities (`probabilities: known`), and a server step even in rounds without
+        participants (`on_empty: apply`). The weight of stale updates must not be `beta: auto`.
         """
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
@@ -204,7 +206,8 @@ class FedStale(Rule[FedStaleState]):
     def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
         """Request the weighted sum of (new update - beta * stored update) over the participants.
 
-        Further sums update the mean of the stored updates and, if beta is estimated, that estimate.
+        beta is FedStale's weight for stale updates. More sums are requested to maintain the mean of the stored updates,
+        and to estimate beta if it is not fixed.
         """
         weights, factors = (
             v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_inverse_probabilities())
@@ -255,7 +258,10 @@ class FedStale(Rule[FedStaleState]):
         return state.mean if state.betas is None else None
 
     def build_diagnostics(self, state: FedStaleState, cohort: Cohort) -> Diagnostics:
-        """Report beta and the inverse participation probabilities, if they are estimated during the run."""
+        """Report the values that FedStale estimates during the run, if any.
+
+        These are beta, the weight of stale updates, and the clients' inverse participation probabilities.
+        """
         base = state.inverse.build_diagnostics(cohort)
         if state.betas is not None:
             values = {**base.values, "beta": float(state.betas.mean())}

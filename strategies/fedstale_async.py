@@ -51,9 +51,10 @@ class ArrivalHistory:
     ----------
     buffers : the number of server steps whose buffer held an update of the client.
     last_step : the last of these steps; 0 if there is none.
-    interval : the mean of the capped intervals between these steps.
+    interval : the mean number of server steps between two arrivals. Long intervals are capped.
     version : the model version from which the client's stored update was trained.
-    weight_sum, weight_count : the sum and the number of the age weights that the stored update has had so far.
+    weight_sum, weight_count : a stored update gets a weight that depends on its age. These are the sum and the number
+        of the weights that the client's stored update has received so far.
     """
 
     buffers: Ids
@@ -94,7 +95,10 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject the option `relative_threshold` unless a staleness weight is a `hinge`, which has a threshold."""
+        """Reject the option `relative_threshold` if no staleness weighting function has a threshold.
+
+        Only the `hinge` function has one. It discounts an update only if the staleness exceeds the threshold.
+        """
         if self.relative_threshold and not any(
             type(weight) is Hinge for weight in (self.staleness, self.memory_staleness)
         ):
@@ -154,9 +158,10 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         return after, (sums["arrived"] + sums["absent"]) / seen
 
     def _record_update_arrivals(self, state: ArrivalHistory, cohort: Cohort) -> ArrivalHistory:
-        """Record whose updates reached the asynchronous server in this step, to estimate how often clients report.
+        """Record which clients' updates reached the asynchronous server in this step.
 
-        This updates the number of arrivals of each such client, and its mean interval between arrivals.
+        Each client's number of arrivals and mean time between arrivals are used to estimate its participation
+        probability.
         """
         clients = np.unique(cohort.clients)
         buffers, last_step, interval = state.buffers.copy(), state.last_step.copy(), state.interval.copy()

@@ -52,8 +52,8 @@ class FedSteerState:
     core : (k,) the ids of the core clients; -1 for a place that is not filled yet.
     basis : (k, d) the stored updates of the core clients, each divided by k.
     coefficients : (N, k) each client's stored update, expressed in the basis.
-    selecting : whether the core is still being chosen.
-    seen, updates : while it is being chosen, the ascending ids of the clients seen so far and their last updates.
+    selecting : whether FedSteer is still in its initial phase of selecting the core clients.
+    seen, updates : during that phase, the ascending ids of the clients seen so far and their last updates.
     """
 
     inverse: InverseProbabilities
@@ -104,7 +104,7 @@ class FedSteer(Rule[FedSteerState]):
             yield "core", f"must list at least one client, each only once, got {list(self.core)}"
         for key in ("core_size", "selection_rounds"):
             if getattr(self, key) != getattr(FedSteer, key):
-                yield key, "only applies if FedSteer selects its core clients, but `core` lists them; remove this key"
+                yield key, "only applies if FedSteer selects its core clients automatically; remove this key or `core`"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Reject a client id in the `core` option that does not exist in this run."""
@@ -169,7 +169,8 @@ class FedSteer(Rule[FedSteerState]):
     def _select_core_clients(self, state: FedSteerState, cohort: Cohort, deltas: Vector) -> FedSteerState:
         """Reselect FedSteer's core clients, whose updates form the basis for estimating other clients' updates.
 
-        The candidates are all clients seen so far. Their coefficients are refitted to the new basis.
+        The candidates are all clients seen so far. Each client's update is then expressed again as a linear combination
+        of the new core clients' updates.
         """
         seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
         updates = np.empty((len(seen), deltas.shape[1]))
@@ -194,7 +195,8 @@ def select_by_matching_pursuit(
     ----------
     candidates : (m, d) the vectors to choose from.
     targets : (n, d) the vectors to explain.
-    importance : (n,) the weight a_i^2 / p_i of each target's squared error.
+    importance : (n,) the weight of each target's squared error. FedSteer uses the client's squared weight divided by
+        its participation probability.
     count : how many candidates to choose, if there are that many.
     ridge : the penalty on the squared coefficients.
 
@@ -222,5 +224,8 @@ def select_by_matching_pursuit(
 
 
 def _solve_linear_systems(matrices: Vector, sides: Vector) -> Vector:
-    """Solve one linear system per row of `sides` (n, k), with a common matrix (k, k) or one for each (n, k, k)."""
+    """Solve n linear systems A x = b, where each row of `sides` (n, k) is one right-hand side b.
+
+    `matrices` is either one matrix A (k, k) for all systems, or one matrix per system (n, k, k).
+    """
     return np.asarray(np.linalg.solve(matrices, sides[:, :, None])[:, :, 0], np.float64)

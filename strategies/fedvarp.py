@@ -89,7 +89,8 @@ class FedVARP(Rule[FedStaleState]):
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:
         """Request the sum of the differences between each participant's new update and its stored update.
 
-        The model update uses the exact sum. The running mean uses a second sum, rounded like the stored updates.
+        The sum is requested twice. The exact sum gives the model update. The second sum rounds each update to its
+        storage precision, and is used to maintain the server's mean of the stored updates.
         """
         if self._equivalent_fedstale is not None:
             return self._equivalent_fedstale.ask(state, cohort)

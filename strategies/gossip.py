@@ -51,7 +51,7 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class GossipState:
-    """The state of gossip between rounds: the messages that are not merged yet, and when each client trains next."""
+    """The state of gossip between rounds: the models that wait to be averaged, and when each client trains next."""
 
     pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
     clocks: ClientTrainingSchedule
@@ -65,8 +65,8 @@ class RoundMessages:
     ----------
     rows : the models that each client merges, with their weights.
     delayed : this round's messages that are merged in a later round. The receivers must store their models.
-    attempted, dropped, delivered, in_flight : message counts. Attempted plus previously in flight equals the sum of the
-        other three.
+    attempted, dropped, delivered, in_flight : message counts. They satisfy attempted + the previous round's in_flight =
+        dropped + delivered + in_flight.
     """
 
     rows: SparseMixingMatrix

@@ -86,7 +86,11 @@ class MimiC(Rule[MimicState]):
         return {"update": LinearSum(ones, -ones)}
 
     def step(self, state: MimicState, cohort: Cohort, sums: Sums) -> tuple[MimicState, Vector | None]:
-        """Average the participants' updates, each corrected with the server's update from that client's last round."""
+        """Compute MimiC's model update: the mean of the participants' corrected updates.
+
+        A client's correction is the server's update minus the client's own update, both from the last round in which
+        the client took part.
+        """
         if len(cohort) == 0:
             return state, None
         # (R,) the number of participants whose last round is each stored round. New clients match none, so V_i = 0.

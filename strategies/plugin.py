@@ -72,12 +72,14 @@ def _add_checks_to_ask_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callabl
         result = ask(self, state, cohort)
         if not isinstance(result, Mapping):
             raise _build_plugin_error(
-                plugin_ref, f"ask must return a dict of sums by name, got {type(result).__name__}"
+                plugin_ref, f"ask() must return a dict of named requests such as LinearSum, got {type(result).__name__}"
             )
         for name, request in result.items():
             if not isinstance(request, SumRequest):
                 kinds = "a LinearSum, Dot, ClientRows or ClientDots"
-                raise _build_plugin_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(request)}")
+                raise _build_plugin_error(
+                    plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value_for_error(request)}"
+                )
             if isinstance(request, ClientRows) and self.linear:
                 raise _build_plugin_error(
                     plugin_ref,
@@ -109,14 +111,17 @@ def _add_checks_to_step_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callab
     def checked_step(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
         result = step(self, state, cohort, sums)
         if not isinstance(result, tuple) or len(result) != 2:
-            raise _build_plugin_error(plugin_ref, f"step must return (state, update), got {_describe_value(result)}")
+            raise _build_plugin_error(
+                plugin_ref, f"step must return (state, update), got {_describe_value_for_error(result)}"
+            )
         # The longest sum or row has length d. Dot products have length 1, so d is unknown if there is nothing else.
         length, shape = max((np.shape(total)[-1] for total in sums.values()), default=1), np.shape(result[1])
         if result[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
             raise _build_plugin_error(
-                plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(result[1])}"
+                plugin_ref,
+                f"step: the update must be of shape ({length},) or None, got {_describe_value_for_error(result[1])}",
             )
-        if result[1] is not None and (bad := _count_non_finite_from_rule(result[1], sums)):
+        if result[1] is not None and (bad := _count_non_finite_update_entries(result[1], sums)):
             raise _build_plugin_error(
                 plugin_ref, f"step: {bad} of {np.size(result[1])} numbers of the update are not finite"
             )
@@ -125,7 +130,7 @@ def _add_checks_to_step_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callab
     return checked_step
 
 
-def _count_non_finite_from_rule(update: Vector, sums: Sums) -> int:
+def _count_non_finite_update_entries(update: Vector, sums: Sums) -> int:
     """Count the NaN and infinite entries that a custom rule introduced into its model update.
 
     Return 0 if the sums of client updates that the rule received were already non-finite.
@@ -135,7 +140,7 @@ def _count_non_finite_from_rule(update: Vector, sums: Sums) -> int:
     return bad if bad and all(np.isfinite(total).all() for total in sums.values()) else 0
 
 
-def _describe_value(value: Any) -> str:
+def _describe_value_for_error(value: Any) -> str:
     return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
 
 

@@ -71,7 +71,10 @@ class StockFlowerStrategy(Strategy):
 
     @staticmethod
     def suggest_usage(name: str) -> str | None:
-        """Return a hint on how to select the Flower strategy for a common name such as `krum`, or None."""
+        """Return a hint for a user who wrote a Flower strategy's name, such as `krum`, as a fedsim strategy name.
+
+        The hint shows how to select that Flower strategy. Return None for any other name.
+        """
         flower = USUAL_NAMES.get(re.sub(r"[-_ ]", "", name.lower()))
         return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
 

@@ -24,7 +24,10 @@ SHAPES = {"a": (3,), "b": (2, 1)}
 
 
 class _FakeFlowerGrid(Grid):
-    """A stand-in for Flower's `Grid` that only lists node ids. The checks answer the strategy's messages directly."""
+    """A fake Flower `Grid` for testing a Flower strategy without real clients.
+
+    It only lists node ids and sends no messages. The conformance checks create the clients' replies themselves.
+    """
 
     def set_run(self, run: Any) -> None:
         """Do nothing. Flower's `Grid` interface requires this method, but the conformance checks start no run."""
@@ -61,7 +64,7 @@ def silenced_flower_log() -> Iterator[None]:
 
 
 @contextmanager
-def _isolate_global_state() -> Iterator[None]:
+def _isolate_flower_and_rng_globals() -> Iterator[None]:
     """Set the global variables that Flower needs to create messages outside a run, inside a `with` block.
 
     Afterward, these variables and the global random generators are restored.
@@ -102,14 +105,14 @@ def _build_client_replies(messages: Iterable[Message]) -> list[Message]:
     return replies
 
 
-def _run_rounds(
+def _run_flower_strategy_rounds(
     create_strategy: StrategyFactory, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0
 ) -> list[Any]:
     """Run a Flower strategy, and return each round's aggregated arrays, or None for a round without a result.
 
     `empty` is the number of a round in which no client replies.
     """
-    with _isolate_global_state():
+    with _isolate_flower_and_rng_globals():
         strategy, params, records = create_strategy(), np.zeros(5), []
         for round in range(1, ROUNDS + 1):
             seed_generators(round)
@@ -133,7 +136,10 @@ def _get_final_model(records: list[Any]) -> Vector:
 @set_check_name("repeatable")
 def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
     """Check that two instances of a Flower strategy give identical results for the same replies and seeds."""
-    one, other = _get_final_model(_run_rounds(create_strategy)), _get_final_model(_run_rounds(create_strategy))
+    one, other = (
+        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
+        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
+    )
     same = one.tobytes() == other.tobytes()
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
@@ -141,7 +147,7 @@ def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
 @set_check_name("fixed keys")
 def check_aggregated_array_shapes(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy's aggregated arrays are finite, and have the model's names and shapes."""
-    for round, record in enumerate(_run_rounds(create_strategy), 1):
+    for round, record in enumerate(_run_flower_strategy_rounds(create_strategy), 1):
         if record is None:
             return Verdict("fixed keys", holds=False, observed=f"round {round}: the strategy returned no model")
         arrays = {name: array.numpy() for name, array in record.items()}
@@ -159,8 +165,8 @@ def check_aggregated_array_shapes(create_strategy: StrategyFactory) -> Verdict:
 def check_reply_order_invariance(create_strategy: StrategyFactory) -> Verdict:
     """Check that the order of the clients' replies changes a Flower strategy's result only by rounding."""
     one, other = (
-        _get_final_model(_run_rounds(create_strategy)),
-        _get_final_model(_run_rounds(create_strategy, order=lambda replies: replies[::-1])),
+        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
+        _get_final_model(_run_flower_strategy_rounds(create_strategy, order=lambda replies: replies[::-1])),
     )
     difference = float(np.abs(one - other).max())
     return Verdict("order", difference < TOLERANCE, f"with the replies reversed, the model differs by {difference:.1e}")
@@ -169,7 +175,7 @@ def check_reply_order_invariance(create_strategy: StrategyFactory) -> Verdict:
 @set_check_name("pure")
 def check_inputs_not_mutated(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy modifies neither the model nor the replies that it receives."""
-    with _isolate_global_state():
+    with _isolate_flower_and_rng_globals():
         strategy, model = create_strategy(), _build_array_record(np.zeros(5))
         replies = _build_client_replies(
             strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _FakeFlowerGrid())
@@ -188,7 +194,7 @@ def check_inputs_not_mutated(create_strategy: StrategyFactory) -> Verdict:
 @set_check_name("empty rounds")
 def check_empty_round(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy handles a round without replies, and the model stays finite."""
-    end = _get_final_model(_run_rounds(create_strategy, empty=2))
+    end = _get_final_model(_run_flower_strategy_rounds(create_strategy, empty=2))
     return Verdict(
         "empty rounds",
         bool(np.isfinite(end).all()),

@@ -29,8 +29,8 @@ class TrainingFixture:
 
     Attributes
     ----------
-    create_trainer : returns a new training function, as a new process would have it. That function takes the clients,
-        the round and the clients' serialized states.
+    create_trainer : returns a fresh training function, as if a new worker process had started. The training function
+        takes the client ids, the round number and the clients' serialized states.
     size : the number of parameters.
     reserialize : deserializes a client's state and serializes it again.
     clients : the clients to train.

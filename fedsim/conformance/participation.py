@@ -17,8 +17,11 @@ MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
 """The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
 
 
-def _build_environment(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:
-    """Return the run settings for testing a participation process: clients with different mixes of three classes."""
+def _build_test_environment_info(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:
+    """Return the seed, number of clients and label counts with which the checks build a participation process.
+
+    The clients have different mixes of three classes.
+    """
     counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
     return EnvironmentInfo(seed, clients, lambda: counts)
 
@@ -34,7 +37,7 @@ def check_repeatable(build: ProcessFactory) -> Verdict:
     with restoring_global_generators():
         for seed in (0, 1):
             seed_generators(seed)
-            schedules.append(_draw_cohorts(build(_build_environment())))
+            schedules.append(_draw_cohorts(build(_build_test_environment_info())))
     differ = [round for round, (one, other) in enumerate(zip(*schedules, strict=True), 1) if one != other]
     observed = f"{len(differ)} of {ROUNDS} rounds differ" + (f", first round {differ[0]}" if differ else "")
     return Verdict("repeatable", not differ, observed)
@@ -43,10 +46,10 @@ def check_repeatable(build: ProcessFactory) -> Verdict:
 @set_check_name("order")
 def check_round_order_invariance(build: ProcessFactory) -> Verdict:
     """Check that the participants of a round do not depend on which rounds were requested before it."""
-    expected, backwards = _draw_cohorts(build(_build_environment())), build(_build_environment())
+    expected, backwards = _draw_cohorts(build(_build_test_environment_info())), build(_build_test_environment_info())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
     differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
-    differ |= {r for r in (1, 7, ROUNDS) if build(_build_environment()).cohort(r).tolist() != expected[r - 1]}
+    differ |= {r for r in (1, 7, ROUNDS) if build(_build_test_environment_info()).cohort(r).tolist() != expected[r - 1]}
     observed = f"{len(differ)} of {ROUNDS} rounds differ when requested in reverse order, twice or alone"
     return Verdict("order", not differ, observed)
 
@@ -55,7 +58,7 @@ def check_round_order_invariance(build: ProcessFactory) -> Verdict:
 def check_client_ids(build: ProcessFactory) -> Verdict:
     """Check that a participation process returns an ascending int64 array of valid, distinct client ids."""
     for round in range(1, ROUNDS + 1):
-        cohort = build(_build_environment()).cohort(round)
+        cohort = build(_build_test_environment_info()).cohort(round)
         good = cohort.dtype == np.int64 and (np.diff(cohort) > 0).all()
         if not good or (cohort.size and not 0 <= cohort[0] <= cohort[-1] < CLIENTS):
             return Verdict("ids", holds=False, observed=f"round {round} returned {cohort.dtype} {cohort.tolist()}")
@@ -66,7 +69,7 @@ def check_client_ids(build: ProcessFactory) -> Verdict:
 def check_global_generators_unused(build: ProcessFactory) -> Verdict:
     """Check that a participation process does not draw from Python's or NumPy's global random generator."""
     before = get_global_rng_states()
-    _draw_cohorts(build(_build_environment()))
+    _draw_cohorts(build(_build_test_environment_info()))
     used = [name for name, state in get_global_rng_states().items() if state != before[name]]
     return Verdict("generators", not used, f"global generators drawn from: {' and '.join(used) or 'none'}")
 
@@ -74,7 +77,7 @@ def check_global_generators_unused(build: ProcessFactory) -> Verdict:
 @set_check_name("schedule")
 def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
     """Check that modifying a returned array of participants does not change the process's later results."""
-    process = build(_build_environment())
+    process = build(_build_test_environment_info())
     expected = _draw_cohorts(process)
     differ = 0
     for round in range(1, ROUNDS + 1):
@@ -88,13 +91,13 @@ def check_cohorts_are_copies(build: ProcessFactory) -> Verdict:
 @set_check_name("probabilities")
 def check_participation_frequencies(build: ProcessFactory) -> Verdict:
     """Check that clients take part as often as the process's reported probabilities say, by a z-test."""
-    first = build(_build_environment(1))
+    first = build(_build_test_environment_info(1))
     if first.probabilities is None:
         return build_not_applicable_verdict("probabilities", "the process reports no probabilities")
     if (
         _draw_cohorts(first)
-        == _draw_cohorts(build(_build_environment(2)))
-        == _draw_cohorts(build(_build_environment(3)))
+        == _draw_cohorts(build(_build_test_environment_info(2)))
+        == _draw_cohorts(build(_build_test_environment_info(3)))
     ):
         participated = np.zeros(CLIENTS)
         for round in range(1, 2001):
@@ -108,7 +111,7 @@ def check_participation_frequencies(build: ProcessFactory) -> Verdict:
     rounds = (1, 2, 9, 60)
     excess, variance = np.zeros((2, len(rounds), CLIENTS))
     for seed in range(SEEDS):
-        process = build(_build_environment(seed))
+        process = build(_build_test_environment_info(seed))
         p = process.probabilities
         assert p is not None
         for index, round in enumerate(rounds):

@@ -236,7 +236,7 @@ def _simulate_round(
         )
         current = replace(current, memories={**current.memories, OWN_MODEL: models})
     order, lane = build_hook_inputs(rule, problem, current, clients)
-    vectors = _run_clients(hooks, problem, clients, lane, order)
+    vectors = _train_simulated_clients(hooks, problem, clients, lane, order)
     statistics = {"clients": float(len(clients)), "steps": float(len(clients) * problem.steps)}
     replied = replace(cohort, statistics=statistics)
     sums = {
@@ -260,7 +260,7 @@ def _simulate_round(
     if rule.trains_offline:
         absent = np.setdiff1d(np.arange(len(seen)), clients)
         lane = build_hook_inputs(rule, problem, current, absent)[1]
-        for name, rows in _run_clients(hooks, problem, absent, lane, ClientInstructions()).items():
+        for name, rows in _train_simulated_clients(hooks, problem, absent, lane, ClientInstructions()).items():
             if name in memories and name != DELTA:
                 memories[name][absent] = rows
         seen[absent] = True
@@ -268,7 +268,7 @@ def _simulate_round(
     return SimulationState(cohort.round, params, state, correction_state, memories, seen)
 
 
-def _run_clients(
+def _train_simulated_clients(
     hooks: list[ClientHooks], problem: QuadraticProblem, clients: Ids, lane: HookInputs, order: ClientInstructions
 ) -> dict[str, Vector]:
     """Run the client hooks and local training. Return the clients' updates and other vectors (C, d) by name."""

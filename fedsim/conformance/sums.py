@@ -33,8 +33,8 @@ def build_five_client_problem() -> QuadraticProblem:
     return QuadraticProblem(centers, curvature, probabilities=np.array(PROBABILITIES))
 
 
-def _pair_states_with_cohorts(rule: Rule) -> list[tuple[SimulationState, Any]]:
-    """Simulate a rule, and return the state before each round together with that round's participants."""
+def _simulate_states_and_participants(rule: Rule) -> list[tuple[SimulationState, Any]]:
+    """Simulate an aggregation rule. For each round, return the state before the round and the round's participants."""
     states = list(simulate(rule, build_five_client_problem(), COHORTS))
     return [(current, np.array(clients, np.int64)) for current, clients in zip(states, COHORTS, strict=False)]
 
@@ -43,7 +43,7 @@ def _pair_states_with_cohorts(rule: Rule) -> list[tuple[SimulationState, Any]]:
 def check_sums_across_nodes(rule: Rule) -> Verdict:
     """Check that each sum that a rule requests is the same however the clients are split over workers."""
     worst, count = 0.0, 0
-    for current, clients in _pair_states_with_cohorts(rule):
+    for current, clients in _simulate_states_and_participants(rule):
         sums: Mapping[str, Any] = rule.ask(current.rule_state, Cohort(current.round + 1, clients))
         names = {*current.memories, *(request.of for request in sums.values() if isinstance(request, SumRequest))}
         vectors = {name: np.ones_like(current.memories[DELTA])[clients] * (clients[:, None] + 0.3) for name in names}
@@ -59,7 +59,7 @@ def check_sums_across_nodes(rule: Rule) -> Verdict:
                 continue  # a sum over all stored updates: each node sums the ones it holds
             count += 1
             total = request.compute(clients, vectors, current.memories)
-            split = sum(_compute_node_sum(request, clients, vectors, current, node) for node in range(3))
+            split = sum(_compute_one_node_partial_sum(request, clients, vectors, current, node) for node in range(3))
             worst = max(worst, float(np.abs(total - split).max()))
     if not count:
         return build_not_applicable_verdict("adds up", "the rule requests no sum over the participants")
@@ -68,7 +68,7 @@ def check_sums_across_nodes(rule: Rule) -> Verdict:
     )
 
 
-def _compute_node_sum(
+def _compute_one_node_partial_sum(
     request: SumRequest, clients: Ids, vectors: dict[str, Vector], current: SimulationState, node: int
 ) -> Vector:
     positions = np.flatnonzero(clients % 3 == node)
@@ -83,20 +83,20 @@ def check_weights_independent_of_cohort(rule: Rule) -> Verdict:
     The coefficient is the weight of the client's update in a sum that an aggregation rule requests in `ask`.
     """
     compared = 0
-    for current, clients in _pair_states_with_cohorts(rule):
+    for current, clients in _simulate_states_and_participants(rule):
         round = current.round + 1
         for left_out in clients.tolist():
             rest = np.flatnonzero(clients != left_out)
             requests, fewer = (rule.ask(current.rule_state, Cohort(round, some)) for some in (clients, clients[rest]))
             for name, request in requests.items():
-                full, less = _get_coefficient_vectors(request), _get_coefficient_vectors(fewer.get(name))
+                full, less = _get_request_client_weights(request), _get_request_client_weights(fewer.get(name))
                 for part, values in full.items():
                     expected = values[rest] if len(values) == len(clients) and request.over == "cohort" else values
                     compared += 1
                     if part not in less or not np.array_equal(expected, less[part]):
                         observed = (
-                            f"in round {round}, {name!r} has the coefficients {_format_values(expected)} with clients "
-                            f"{clients.tolist()}, but {_format_values(less.get(part))} without client {left_out}"
+                            f"in round {round}, {name!r} has the coefficients {_format_vector(expected)} with clients "
+                            f"{clients.tolist()}, but {_format_vector(less.get(part))} without client {left_out}"
                         )
                         return Verdict("who replies", holds=False, observed=observed)
     if not compared:
@@ -106,12 +106,12 @@ def check_weights_independent_of_cohort(rule: Rule) -> Verdict:
     )
 
 
-def _get_coefficient_vectors(request: Any) -> dict[str, Vector]:
+def _get_request_client_weights(request: Any) -> dict[str, Vector]:
     arrays = {name: getattr(request, name, None) for name in ("fresh", "stale", "weights", "selected")}
     return {name: value for name, value in arrays.items() if value is not None}
 
 
-def _format_values(values: Vector | None) -> str:
+def _format_vector(values: Vector | None) -> str:
     return "nothing" if values is None else str([float(f"{value:.4g}") for value in values])
 
 

@@ -66,7 +66,7 @@ class ClientInstructions:
     def merge(self, other: ClientInstructions) -> ClientInstructions:
         """Combine two sets of extra data that the server sends with the model, such as a rule's and a correction's.
 
-        The vectors and per-client numbers of the two sets must have different names.
+        Each set holds named vectors and named per-client numbers. A name must not occur in both sets.
         """
         duplicates = set(self.shared) & set(other.shared) | set(self.per_client) & set(other.per_client)
         assert not duplicates, f"the rule and its correction both send {duplicates} to the clients; rename one"
@@ -105,11 +105,11 @@ NO_INSTRUCTIONS = ClientInstructions()
 
 @dataclass(frozen=True)
 class HookInputs:
-    """The inputs of the client hooks for a batch of C clients (a lane), before their local training starts.
+    """The data that a strategy's hooks `before_training` and `after_training` receive for a batch of C clients.
 
     Attributes
     ----------
-    round : the round, from 1.
+    round : the round number. The first round is 1.
     params : (d,) the global model.
     stored : the vectors (C, d) that the clients stored earlier, by name; zeros for a client that has none yet.
     has_stored : (C,) whether each client has stored vectors.
@@ -137,9 +137,9 @@ class TrainedClients:
     ----------
     delta : (C, d) local minus global parameters.
     steps : (C,) the number of local steps of each client.
-    effective_lr : (C,) the distance that these steps cover under a constant gradient of 1. It is the sum of their
-        learning rates, and more with momentum.
-    shift : (C, d) the gradient shift that the same object's `before_training` returned; None if a client failed.
+    effective_lr : (C,) the sum of the learning rates of these steps, increased by the effect of momentum. It equals the
+        distance that a parameter would move if its gradient were always 1.
+    shift : (C, d) the term that the hook `before_training` added to every gradient; None if a client failed.
     fisher : (C, d) the diagonal Fisher information of each client's examples at its trained model. It is only
         computed for hooks that set `needs_fisher`.
     """
@@ -157,8 +157,8 @@ class AdaptiveLrSettings:
 
     Attributes
     ----------
-    bound : the factor on the learning rate stays between 1/bound and bound.
-    epsilon : the weight of `server_update` in the adaptation.
+    bound : limits the adaptation. The learning rate is scaled by a factor between 1/bound and bound.
+    epsilon : how strongly the server's previous update influences the clients' learning rates.
     server_update : (d,) the server's previous update, or None to ignore it.
     """
 
@@ -169,7 +169,9 @@ class AdaptiveLrSettings:
 
 @dataclass(frozen=True)
 class LocalStep:
-    """The next local step of the A clients in a batch that are still training. An `on_step` callback receives it.
+    """The information that an `on_step` callback receives before each local training step.
+
+    Several clients train together in a batch. A is the number of those clients that still have steps to take.
 
     Attributes
     ----------
@@ -208,7 +210,8 @@ class TrainingAdjustments:
     start : (C, d) each client's starting parameters, instead of the global model.
     proximal_mu : proximal_mu * (w - start) is added to every gradient.
     lr_factor : a factor for the learning rates.
-    completed_rounds : (C,) the number of rounds that each client has completed, if batches carry over between rounds.
+    completed_rounds : (C,) the number of rounds that each client has trained in. It is set if a client continues its
+        sequence of batches from one round to the next.
     adaptive_lr : how each client's learning rate adapts to its gradients; None for no adaptation.
     frozen : the indices of the model's tensors that do not train. Their update is exactly zero.
     private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
@@ -278,22 +281,23 @@ class ClientHooks:
     """The reason why the hooks cannot be used in a clustered strategy, for the error message; None if they can."""
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:
-        """Run before local training. Return how to modify it, for example with a term to add to every gradient."""
+        """Run on the clients before local training, and return changes to it, such as a term added to the gradients."""
         return NO_ADJUSTMENTS
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        """Run after local training. Return named vectors (C, d) for the clients to store or for the server to sum.
+        """Run on a batch of C clients after local training, and return named vectors (C, d), such as control variates.
 
-        The result must hold the new value of every name in `stored_vectors`.
+        The clients store these vectors, or the server sums them. The result must include every vector that the class
+        lists in its attribute `stored_vectors`.
         """
         return {}
 
     def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
-        """Return the baseline (C, d) that is subtracted from each stored client vector before it is compressed.
+        """Return the baselines (C, d) for compressing the vectors that clients store, such as control variates.
 
-        The server already knows the baseline, so a client uploads only the change, for example of its control variate.
-        By default the baseline is the vector that the client stored last. Override this if a vector does not start from
-        zero.
+        A client compresses and uploads only the difference between its new vector and the baseline, which the server
+        already knows. By default the baseline is the client's previous vector, which is zero at first. Override this
+        method if a vector has another initial value.
         """
         return lane.stored
 

@@ -27,8 +27,8 @@ class ClusteringDataRequest:
     Attributes
     ----------
     kind : `losses` asks for the mean loss of each model on each client's data, (M, k). `deltas` asks for the update
-        that each client would send in this round, one row per client. Long updates are shortened by a seeded
-        projection, and a client that fails returns NaN.
+        that each client would send in this round, one row per client. A random projection reduces the dimension of long
+        updates. The row of a client that fails holds NaN.
     clients : (M,) ascending client ids. None queries all clients, whether they are available or not.
     """
 
@@ -42,7 +42,7 @@ class ClusterAssignment:
 
     Attributes
     ----------
-    client_models : (N,) the index of each client's model, from 0.
+    client_models : (N,) the index of each client's model, between 0 and k - 1.
     parent_models : (k,) for each model, the index of the previous round's model that it starts from. A previous model
         that is not listed is discarded.
     """
@@ -62,7 +62,7 @@ class ClusterRule(Strategy, ABC):
     """The aggregation rule that updates each model."""
 
     def __post_init__(self) -> None:
-        """Give this clustered strategy the client weights (`weights`) of the aggregation rule that it wraps."""
+        """Copy the option `weights`, which sets how clients are weighted, from each cluster's aggregation rule."""
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
@@ -104,9 +104,10 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """Whether stored client updates are reused as sent (`update`) or rescaled to the learning rate (`gradient`).
+        """How the strategy reuses the updates that clients stored in earlier rounds: `update` or `gradient`.
 
-        A clustered strategy takes this setting from the aggregation rule that it wraps (`inner:`).
+        With `update`, a stored update is used unchanged. With `gradient`, it is rescaled to the current learning rate.
+        A clustered strategy takes this setting from the aggregation rule that it applies within each cluster.
         """
         return self.rule.memory_of
 
@@ -134,10 +135,10 @@ class ClusterRule(Strategy, ABC):
     def assign_clients(
         self, state: Any, cohort: Cohort, answers: npt.NDArray[Any]
     ) -> tuple[Any, ClusterAssignment | None]:
-        """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
+        """Assign each client to a cluster, given the losses or updates that `request_clustering_data` requested.
 
-        This is called only after `request_clustering_data` returned a query. `answers` has one row for each queried
-        client.
+        `answers` holds these values, with one row per requested client. Return the strategy's next state and the new
+        assignment. An assignment of None keeps the current clusters. fedsim calls this method only after a request.
         """
 
     def get_cluster_plot_data(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:

@@ -36,7 +36,10 @@ class Coefficients:
     stale: Vector | None = None
 
     def rescale_stored_updates(self, factors: Vector | None) -> Coefficients:
-        """Return a copy in which the coefficients of the stored updates are multiplied by `factors` (N,), if given."""
+        """Return a copy in which the aggregation weight of each client's stored update is multiplied by a factor.
+
+        `factors` (N,) holds one factor per client. None leaves the weights unchanged.
+        """
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
 
@@ -109,12 +112,12 @@ def replace_array_in_state(state: T, old: Vector, new: Vector) -> T:
     >>> replace_array_in_state({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
     {'count': 1, 'inner': ((), array([1., 1., 1.]))}
     """
-    result: T | None = _replace_array(state, old, new)
+    result: T | None = _replace_array_in_nested_value(state, old, new)
     assert result is not None, "the array to replace is not in the state"
     return result
 
 
-def _replace_array(value: Any, old: Vector, new: Vector) -> Any:
+def _replace_array_in_nested_value(value: Any, old: Vector, new: Vector) -> Any:
     """Return a copy of a nested value with the array `old` replaced by `new`, or None if it does not contain `old`."""
     if value is old:
         return new
@@ -122,12 +125,12 @@ def _replace_array(value: Any, old: Vector, new: Vector) -> Any:
         return None  # a state may refer to constants, but they are not part of it
     if is_dataclass(value):
         for field in fields(value):
-            replaced = _replace_array(getattr(value, field.name), old, new)
+            replaced = _replace_array_in_nested_value(getattr(value, field.name), old, new)
             if replaced is not None:
                 return replace(value, **{field.name: replaced})  # type: ignore[type-var]  # an object, not a class
     items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, tuple) else ()
     for key, item in items:
-        replaced = _replace_array(item, old, new)
+        replaced = _replace_array_in_nested_value(item, old, new)
         if replaced is not None:
             return (
                 {**value, key: replaced} if isinstance(value, Mapping) else (*value[:key], replaced, *value[key + 1 :])

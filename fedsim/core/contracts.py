@@ -110,7 +110,7 @@ class Cohort:
 
     Attributes
     ----------
-    round : the round number, from 1.
+    round : the round number. The first round is 1.
     clients : ascending client ids. In buffered asynchronous training, a client can occur several times. Its updates are
         then in the order of their arrival, and each one replaces the stored update before the next is used.
     statistics : totals over the clients that replied: `clients`, `examples`, `steps`, `loss`, `delta_square`, and any
@@ -147,7 +147,7 @@ class Diagnostics:
     vectors : named arrays with one value per client. Two names are special. `weight` is the estimated inverse
         participation probability, which fedsim compares with the true one if known. `cutoff` marks the clients whose
         estimate was capped in this round, which fedsim counts. Other arrays are reported unchanged.
-    heuristics : the options whose assumptions do not hold in this run, so that their values are only heuristic.
+    heuristics : the names of the strategy's options whose theoretical assumptions do not hold in this run.
 
     Examples
     --------
@@ -220,7 +220,7 @@ class Strategy(Generic[StateT]):
         return NO_DIAGNOSTICS
 
     def get_stored_update_mean(self, state: StateT) -> Vector | None:
-        """Return the weighted mean of all clients' stored updates if the state keeps one, and otherwise None."""
+        """Return the weighted mean of all clients' latest updates, or None if the strategy does not keep this mean."""
         return None
 
 
@@ -290,7 +290,7 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         yield from ()
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Yield (dotted scenario key, message) for each setting that this correction does not support."""
+        """Yield (dotted scenario key, message) for each setting that this drift correction does not support."""
         yield from ()
 
     def get_stored_vector_means(self, state: StateT) -> Mapping[str, Vector]:
@@ -301,24 +301,24 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         return {}
 
     def update_after_reclustering(self, state: StateT, sum_stored: Callable[[str, Vector], Vector]) -> StateT:
-        """Return the correction's state after clients joined or left this model's cluster in a clustered strategy.
+        """Return the drift correction's server state after clustered learning has moved clients between clusters.
 
-        fedsim recomputes the means of `get_stored_vector_means` itself. Override this method if anything else in the
-        state depends on the set of clients. `sum_stored(name, weights)` returns the weighted sum of the clients' stored
-        vectors of that name, given one weight per client.
+        Each cluster has its own state. fedsim already recomputes the state's means of client vectors, such as control
+        variates. Override this method if anything else in the state depends on the cluster's members. `sum_stored(name,
+        weights)` returns the weighted sum of the clients' stored vectors of that name, given one weight per client.
         """
         return state
 
     def converges_to_optimum(self) -> bool:
-        """Return whether the correction reaches the exact optimum of quadratic problems under any participation.
+        """Return whether this drift correction converges to the exact optimum when clients have quadratic objectives.
 
-        `fedsim check` tests this claim.
+        The claim must hold for any pattern of client participation. `fedsim check` tests it.
         """
         return False
 
     @abstractmethod
     def start(self, params: Parameters, population: Population) -> StateT:
-        """Return the correction's state before round 1, given the initial model parameters and all clients."""
+        """Return the drift correction's server state before round 1, given the initial model and all clients."""
 
     def build_instructions(self, state: StateT, cohort: Cohort) -> ClientInstructions:
         """Return the data that this drift correction sends to the clients with the model, such as a control variate."""
@@ -334,7 +334,7 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
 
     @abstractmethod
     def step(self, state: StateT, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[StateT, Vector | None]:
-        """Update the correction's state after a round, and adjust the update of the aggregation rule.
+        """Update the drift correction's state after a round, and adjust the update of the aggregation rule.
 
         Parameters
         ----------
@@ -426,7 +426,8 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
     def select_model_receivers(self, state: StateT, round: int) -> Ids:
         """Return the ascending ids of the clients that replace their own model with the server's before a round.
 
-        They need not take part in that round. This is called only if `stored_vectors` contains `OWN_MODEL`.
+        These clients need not take part in that round. fedsim calls this method only for strategies in which clients
+        keep their own models, which list `OWN_MODEL` in `stored_vectors`.
         """
         return np.zeros(0, np.int64)
 
@@ -443,7 +444,7 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
         return correction
 
     def get_server_lr(self, round: int) -> float:
-        """Return the server learning rate of a round, counted from 1."""
+        """Return the server learning rate for the given round. The first round is round 1."""
         return self.server_lr if self.server_schedule is None else self.server_schedule.get_lr(self.server_lr, round)
 
     @abstractmethod
@@ -517,7 +518,10 @@ class ParticipationProcess(Protocol):
         """The number of clients, N."""
 
     def cohort(self, round: int) -> Ids:
-        """Return the ascending ids of the clients available in a round (from 1). Depends only on seed and round."""
+        """Return the ascending ids of the clients that are available in a round. The first round is round 1.
+
+        The result depends only on the run's seed and the round number.
+        """
 
     @property
     def probabilities(self) -> Vector | None:

@@ -122,7 +122,7 @@ class ClientData(Protocol):
 
     @property
     def test(self) -> Examples | None:
-        """The global test set, as `Examples` or a tuple (x, y). Only a quadratic problem has none."""
+        """The global test set, as `Examples` or a tuple (x, y). Only synthetic quadratic data has no test set."""
 
     @property
     def nbytes(self) -> int:

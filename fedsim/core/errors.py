@@ -152,4 +152,4 @@ class LockedError(FedsimError):
 
 
 class HostLostError(ClusterLostError):
-    """A worker died and its clients' state was lost, so its task cannot simply be retried."""
+    """A worker process died and took its clients' stored state with it, so their training cannot simply be retried."""

@@ -37,7 +37,10 @@ class VersionedFormat:
 
     @property
     def version(self) -> int:
-        """The format version that this release writes: 1 plus the number of migrations."""
+        """The version number of the file format that this release of fedsim writes.
+
+        The first version is 1, and each function that upgrades older files adds one version.
+        """
         return len(self.migrations) + 1
 
     def check_version(self, version: object, path: object) -> int:

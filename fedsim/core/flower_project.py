@@ -85,12 +85,12 @@ def read_flower_project(folder: Path) -> FlowerProject:
         ) from error
     except (tomllib.TOMLDecodeError, OSError, UnicodeDecodeError) as error:
         raise ValueError(f"{folder / PROJECT_FILE} cannot be read: {error}") from error
-    return FlowerProject(folder, client, dict(_flatten_options(app.get("config", {}))))
+    return FlowerProject(folder, client, dict(_flatten_nested_app_options(app.get("config", {}))))
 
 
-def _flatten_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Value]]:
+def _flatten_nested_app_options(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Value]]:
     for key, value in options.items():
         if isinstance(value, Mapping):
-            yield from _flatten_options(value, f"{prefix}{key}.")
+            yield from _flatten_nested_app_options(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

@@ -27,11 +27,14 @@ class InputField:
 
 @dataclass(frozen=True)
 class InputFields:
-    """The named arrays of a model's dict input, in the order in which they are packed into one row per example.
+    """The arrays of a model that takes a dict as input, such as `input_ids` and `attention_mask`.
+
+    fedsim stores each example as one flat vector, in which these arrays are concatenated in order.
 
     Attributes
     ----------
-    padded : whether some sequences end in padding that no target needs. A batch is then cut to its longest row.
+    padded : whether some token sequences end in padding that can be removed without losing a target. If so, each batch
+        is truncated to its longest sequence.
 
     Examples
     --------
@@ -45,9 +48,9 @@ class InputFields:
 
     @property
     def columns(self) -> dict[str, slice]:
-        """For a model with dict inputs, the columns of each array, such as `input_ids`, in an example's flat row.
+        """The slice that each named model input, such as `input_ids`, occupies in a stored example.
 
-        The arrays of one example are flattened and concatenated for storage. The result maps each name to its slice.
+        If a model takes a dict of arrays, fedsim concatenates the arrays of each example into one flat vector.
         """
         slices, start = {}, 0
         for field in self.fields:

@@ -102,7 +102,7 @@ class Layout:
 
     @cached_property
     def size(self) -> int:
-        """The number of parameters, d."""
+        """The number d of trainable scalar parameters in the model, not counting buffers."""
         return sum(self.sizes)
 
     @property

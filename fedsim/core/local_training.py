@@ -140,7 +140,7 @@ class LocalTrainingConfig:
     """
 
     def __post_init__(self) -> None:
-        """Use the training method's default number of steps if neither steps nor epochs are set."""
+        """If neither `local_steps` nor `local_epochs` is set, use the training method's default number of steps."""
         if self.work.default_steps is not None and self.local_steps is None and self.local_epochs is None:
             object.__setattr__(self, "local_steps", self.work.default_steps)
 
@@ -234,7 +234,7 @@ class LocalTrainingConfig:
         return (self.epochs or 1) * (full_batches if self.drop_last else -(-counts // self.examples_per_step))
 
     def get_lr(self, round: int, step: int = 1) -> float:
-        """Return the learning rate of a local step in a round, both counted from 1.
+        """Return the clients' learning rate in the given round and local step. Rounds and steps are numbered from 1.
 
         >>> LocalTrainingConfig(lr=0.5, lr_decay=0.5).get_lr(3)
         0.125

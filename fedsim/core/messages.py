@@ -55,11 +55,12 @@ class ClientTrainingJob(NamedTuple):
 
     Attributes
     ----------
-    number : the job's number.
+    number : the number that identifies the job.
     client : the client's id.
     version : the version of the global model that the client starts from.
     repeat : how many earlier jobs of this client started from the same version.
-    slot : where the worker keeps the update until it arrives at the server; -1 if it is trained on arrival.
+    slot : the place in the worker's storage that holds the trained update until it is due at the server. It is -1 if
+        the worker trains the job only when the update is due.
     """
 
     number: int
@@ -77,11 +78,12 @@ class AsyncTrainingJobs:
 
     Attributes
     ----------
-    arrivals : the job of each of the task's clients.
-    early_jobs : jobs to train now and keep on the worker, in ascending order of clients. They may arrive later.
+    arrivals : the jobs whose updates reach the server in this step, one for each client of the task.
+    early_jobs : jobs that the worker trains in advance, sorted by client. The worker keeps their updates until they are
+        due at the server.
     models : the flat model vectors that these jobs start from, by version.
-    instructions : what the strategy sent along with each version, if anything. Per-client numbers are in the task's own
-        instructions.
+    instructions : the extra data that the strategy sends with each model version, such as a control variate. Values
+        that differ per client are stored in the `Task` instead.
     """
 
     arrivals: tuple[ClientTrainingJob, ...]
@@ -96,7 +98,7 @@ class Task:
 
     Attributes
     ----------
-    round : the round number, from 1.
+    round : the round number. The first round is 1.
     params : the global model as a flat vector, including buffers.
     clients : the ascending ids of the node's participants.
     sums : the sums to compute, by name.

@@ -53,12 +53,12 @@ class ParameterRoles:
     @cached_property
     def shared(self) -> Layout:
         """The names and shapes of the tensors that the server aggregates."""
-        return self._build_layout("shared")
+        return self._build_tensor_layout_for_role("shared")
 
     @cached_property
     def private(self) -> Layout:
         """The names and shapes of the tensors that stay on each client."""
-        return self._build_layout("private")
+        return self._build_tensor_layout_for_role("private")
 
     @property
     def is_fully_shared(self) -> bool:
@@ -122,7 +122,7 @@ class ParameterRoles:
             first += size
         return by_role
 
-    def _build_layout(self, role: Role) -> Layout:
+    def _build_tensor_layout_for_role(self, role: Role) -> Layout:
         layout, buffers = self.full_layout, self.full_layout.buffers
         buffer_indices = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
         indices = self._indices_by_role[role]

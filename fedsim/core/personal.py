@@ -84,7 +84,7 @@ class PersonalLane(Protocol):
         only : train only the shared or only the private tensors, and keep the others fixed.
         epochs, steps : replace `client.local_epochs` and `client.local_steps`.
         batches : a name that seeds a separate sequence of batches. By default the round's usual batches are used.
-        on_step : is called with a `LocalStep` before each step. If it returns rows, they replace the gradients.
+        on_step : is called with a `LocalStep` before each step. It may return gradients to use in that step.
         """
 
     def train_copy(
@@ -97,10 +97,13 @@ class PersonalLane(Protocol):
         steps: int | None = None,
         batches: str | None = "copy",
     ) -> Rows:
-        """Train a second, personal model for each client from `start` (C, d), and return it without sending it.
+        """Train and return a personal model for each of C clients, starting from the parameters `start` (C, d).
 
-        proximal_mu * (parameters - anchor) is added to every gradient. The strategy's drift correction and proximal
-        term do not apply. `epochs`, `steps` and `batches` have the same meaning as in `train`.
+        The personal model is separate from the shared model, as in Ditto, and is not sent to the server. The term
+        proximal_mu * (parameters - anchor) is
+        added to every gradient, to pull the model toward the parameters `anchor`. The strategy's drift correction and
+        proximal term do not apply. `epochs` or `steps` overrides the length of training. `batches` is a name that seeds
+        the order of the batches; None uses the round's usual batches.
         """
 
 
@@ -141,7 +144,10 @@ class PersonalMethod:
 
     @property
     def changes_training(self) -> bool:
-        """Whether this personalization method changes the local training steps, which rules out custom training."""
+        """Whether this personalization method changes the local training steps.
+
+        If so, the method cannot be combined with a user's own training loop.
+        """
         return self.freezes or type(self).train is not PersonalMethod.train
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -155,7 +161,7 @@ class PersonalMethod:
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
         """Return the vectors that a personalization method first stores on a client, such as a personal model.
 
-        The result is keyed by name. The argument is the run's initial model parameters (d,).
+        The result maps each vector's name to its initial value. The argument holds the initial global parameters (d,).
         """
         return {}
 

@@ -49,7 +49,8 @@ def derive_rng_key(seed: int, purpose: str, *numbers: int) -> int:
 def derive_round_rng_keys(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
     """Return the key that seeds the random draws of a round.
 
-    If `rounds` is an array with one round for each of C clients, return their keys as an array (2, C, 1).
+    `rounds` is a round number, or an array with one round number for each of C clients. For an array, the result has
+    the shape (2, C, 1), because each client's 128-bit key is split into two 64-bit halves.
 
     >>> rows = np.arange(2)[:, None]
     >>> keys = derive_round_rng_keys(1, "a", np.array([3, 4]))
@@ -76,16 +77,16 @@ def create_generator(seed: int, purpose: str, *numbers: int) -> np.random.Genera
     >>> bool((create_generator(1, "example", 7).random(3) == create_generator(1, "example", 7).random(5)[:3]).all())
     True
     """
-    key: Any = _PhiloxKey(
+    key: Any = _FixedPhiloxSeedSequence(
         derive_rng_key(seed, purpose, *numbers)
     )  # NumPy accepts any ISeedSequence, despite its type hints
     return np.random.Generator(np.random.Philox(key))
 
 
-class _PhiloxKey(ISeedSequence):
+class _FixedPhiloxSeedSequence(ISeedSequence):
     """A seed sequence that gives NumPy's Philox generator a fixed key.
 
-    It avoids `Philox(key=...)`, which first reads entropy from the operating system and then discards it.
+    It is faster than `Philox(key=...)`, which reads entropy from the operating system that it never uses.
     """
 
     def __init__(self, key: int) -> None:
@@ -133,8 +134,9 @@ def draw_uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float
 def draw_uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
     """Return a matrix of reproducible uniform random numbers, computed on the device of `columns` (CPU or GPU).
 
-    PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
-    arithmetic shift into a logical one.
+    Entry (i, j) depends only on the generator key `key` and on the integer indices `rows[i]` and `columns[j]`. The hash
+    uses int64, because PyTorch has no arithmetic on uint64. Both types overflow in the same way, and a bit mask makes
+    their right shifts equal.
 
     >>> key, rows, columns = derive_rng_key(1, "a"), np.array([0, 7]), np.arange(50)
     >>> np.array_equal(draw_uniform_rows(key, rows, columns), draw_uniforms(key, rows[:, None], columns))
@@ -183,7 +185,8 @@ _TWO_32 = float(2**32)
 class BernoulliThresholds:
     """Probabilities converted to integer thresholds, so that a Bernoulli draw usually needs only 32 random bits.
 
-    A probability is p = (whole + rest) / 2**32, with 0 <= rest <= 1. There is one threshold, or one per client.
+    A probability p is stored as p * 2**32 = `whole` + `rest`, where `whole` is an integer and 0 <= `rest` <= 1. There
+    is either one threshold for all clients, or one per client.
     """
 
     whole: npt.NDArray[np.uint32]
@@ -193,8 +196,8 @@ class BernoulliThresholds:
     def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
         """Convert probabilities to 32-bit integer thresholds, so that Bernoulli draws can compare raw random bits.
 
-        Each p in [0, 1] is stored as p * 2**32 = whole + rest. A probability of 1 becomes whole = 2**32 - 1 and rest =
-        1.
+        For each probability p, the field `whole` holds the integer part of p * 2**32, and `rest` holds the remainder.
+        For p = 1, `whole` is 2**32 - 1 and `rest` is 1.
         """
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)
@@ -223,7 +226,10 @@ class PerClientUniformDraws:
 
 @lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
 def draw_uniform_per_client(seed: int, purpose: str, round: int, size: int) -> PerClientUniformDraws:
-    """Draw one uniform random number for each of `size` clients in a round. The numbers do not depend on `size`."""
+    """Draw one uniform random number per client for a round, given the number of clients `size`.
+
+    Adding more clients does not change the numbers of the existing clients.
+    """
     raw = create_generator(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
     # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
     return PerClientUniformDraws((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

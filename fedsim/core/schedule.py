@@ -26,7 +26,11 @@ class Schedule(ABC):
 
     @abstractmethod
     def get_lr(self, initial_lr: float, count: int) -> float:
-        """Return the learning rate in round or step number `count` (from 1), given the initial learning rate."""
+        """Return the scheduled learning rate, given the initial learning rate.
+
+        `count` is the number of the current round, or of the current step for a per-step schedule. The first is number
+        1.
+        """
 
 
 AnySchedule = Annotated[Schedule, OneOf("kind", create_lazy_catalog("fedsim.optimizers.schedules", "kind"))]

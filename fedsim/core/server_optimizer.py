@@ -23,7 +23,7 @@ class ServerStepInfo:
 
     Attributes
     ----------
-    round : the round number, from 1.
+    round : the round number. The first round is 1.
     params : the global model's parameters, as a flat vector.
     lr : the server learning rate, which multiplies the transformed update before it is added to the parameters.
     layout : the tensors in the flat vector. None treats the vector as a single tensor.
@@ -105,7 +105,10 @@ class UpdateTransform(ABC):
         """
 
     def apply_without_update(self, state: Any, server: ServerStepInfo) -> tuple[Any, Vector | None]:
-        """Handle a round without an aggregated update. Return the next state, and an update to apply or None."""
+        """Advance the server optimizer in a round that produced no aggregated update, such as one without participants.
+
+        Return the optimizer's next state, and an update for the model or None to leave the model unchanged.
+        """
         return state, None
 
 

@@ -32,7 +32,7 @@ PLAIN = (bool, int, float, str)
 
 
 class UnsavableError(TypeError):
-    """A state contains a value that cannot be saved in a checkpoint."""
+    """The state of a strategy or plugin contains a value that cannot be saved in a checkpoint."""
 
 
 class VariableSizeState(ABC):
@@ -40,9 +40,10 @@ class VariableSizeState(ABC):
 
     @abstractmethod
     def build_template(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
-        """Return a placeholder state with the structure of the checkpoint `arrays`, such as its number of clusters.
+        """Return a placeholder server state into which the saved checkpoint `arrays` can be loaded.
 
-        Restoring the checkpoint replaces all values of the placeholder.
+        The placeholder has the same structure as the saved state, such as the same number of client clusters. Loading
+        replaces all of its values.
         """
 
 
@@ -172,8 +173,9 @@ def restore_state(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: 
 
     Parameters
     ----------
-    template : any state of the same run. It supplies the dataclasses, the constants, and the values of fields that
-        were added after the arrays were stored. For arrays without an outline, it supplies the whole structure.
+    template : an example state of the same run, such as the initial state. It supplies what a checkpoint lacks: the
+        dataclass types, the constant objects, and the values of fields that were added later. If the checkpoint does
+        not describe its nested structure, the template's structure is used.
     modules : the modules in which to look first for a dataclass that `template` does not contain.
 
     >>> restore_state({"n": 0}, pack_state({"n": 7, "seen": [3]}))

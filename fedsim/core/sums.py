@@ -56,10 +56,11 @@ class ClientBatchVectors:
 
     Attributes
     ----------
-    positions : the clients' indices (C,) into a request's coefficients, for each value of `LinearSum.over`.
+    positions : the index (C,) of each client in a request's array of weights. There is one index array for each set of
+        clients that a sum can cover, such as the participants or all clients.
     vectors : the vectors (C, d) that the clients produced in this round, by name.
-    memories : for each name, the positions in the batch (k,) of the clients that have stored that vector, and its rows
-        (k, d).
+    memories : the vectors that clients stored in earlier rounds, by name. Each entry is a pair: the batch positions
+        (k,) of the k clients that have stored this vector, and their vectors (k, d).
     get_rounded : returns the vectors of a name, rounded to the precision in which they will be stored.
     clients : the clients' ids (C,).
     """
@@ -95,10 +96,10 @@ class _AggregationRequest:
         return self
 
     def get_uniform_client_weight(self, *, coarse: bool) -> float | None:
-        """Return the common weight if this request is an equally weighted sum of the participants' updates.
+        """If this request sums the participants' updates with equal nonzero weights, return that weight, and else None.
 
-        The server can then derive the plain sum without requesting it. Return None for a weight of 0 and for any other
-        request. `coarse` is True if stored updates have less precision than float32.
+        The server divides by this weight to get the unweighted sum without a second request. `coarse` is True if
+        clients store updates in a low precision, such as float16. A sum of such rounded updates gives None.
         """
         return None
 
@@ -222,7 +223,8 @@ class LinearSum(_AggregationRequest):
     def requests_same_result_as(self, other: SumRequest, *, coarse: bool) -> bool:
         """Return whether `other` requests the same weighted sum of client updates, so it is computed only once.
 
-        `coarse` is True if stored updates have less precision than float32.
+        `coarse` is True if clients store updates in a low precision, such as float16. A sum of the rounded updates then
+        differs from a sum of the exact updates.
         """
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
@@ -262,7 +264,7 @@ class LinearSum(_AggregationRequest):
     def add_absent_clients(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
         """Add the weighted stored vectors, such as last updates, of this round's absent clients to a running sum.
 
-        `rows` holds the vectors, and `places` the indices of their coefficients.
+        `rows` holds one stored vector per absent client. `places` holds each client's index in this sum's weights.
         """
         return total if self.stale is None else add_weighted_rows(total, self.stale[places], rows)
 
@@ -305,7 +307,10 @@ class _InnerProductRequest(_AggregationRequest):
 
     @property
     def required_stored_vector_name(self) -> str | None:
-        """`delta` if participants must load their previous update to compute these inner products, and else None."""
+        """The name of the stored vector that clients must load to compute the requested inner products.
+
+        It is `delta`, the client's previous update, if the products use that update. Otherwise it is None.
+        """
         return DELTA if self.reads_stored_updates else None
 
     @property
@@ -314,7 +319,7 @@ class _InnerProductRequest(_AggregationRequest):
         return (self.weights,)
 
     def get_result_length(self, size: int, buffers: int = 0) -> int:
-        """Return 1, because an inner product is a single number for a model of any size."""
+        """Return the length of the result that the server receives: 1, because an inner product is a single number."""
         return 1
 
     def to_float64(self) -> Self:
@@ -402,7 +407,7 @@ class Dot(_InnerProductRequest):
         return total
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute the weighted sum of the clients' inner products, such as squared update norms, in one step.
+        """Compute the weighted sum of the clients' inner products, such as squared update norms, all at once.
 
         `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
         """
@@ -443,9 +448,10 @@ class ClientRows(_PerClientResultRequest):
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """Which participants must send their individual update: a tuple with one float64 mask of ones and zeros.
+        """The mask of the participants whose individual updates the server requests, wrapped in a tuple.
 
-        The tuple is empty if all participants must send it.
+        The mask is a float64 array of ones and zeros. The tuple is empty if the server requests all participants'
+        updates.
         """
         return () if self.selected is None else (np.asarray(self.selected, np.float64),)
 
@@ -521,7 +527,7 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
         return self._append_client_results(total, terms.clients, rows)
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-        """Compute each participant's weighted inner product, such as its squared update norm, in one step.
+        """Compute each participant's weighted inner product, such as its squared update norm, all at once.
 
         `vectors` holds the participants' new vectors (|S|, d), and `memories` all clients' stored vectors (N, d).
         """
@@ -532,7 +538,8 @@ class ClientDots(_PerClientResultRequest, _InnerProductRequest):
 class StoredUpdatesRequest(_PerClientResultRequest):
     """A request for the update that each client had stored before this round, with one row per client.
 
-    The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
+    Strategies do not make this request. fedsim uses it in LoRA fine-tuning, when FedEx-LoRA changes the frozen base
+    weights. The server then holds the updates of up to all N clients at once.
     """
 
     of = DELTA
@@ -549,9 +556,9 @@ class StoredUpdatesRequest(_PerClientResultRequest):
         return result[:, 0].astype(np.int64), result[:, 1:]
 
     def select_clients(self, places: npt.NDArray[Any]) -> StoredUpdatesRequest:
-        """Return this request for all clients' stored updates unchanged, because it is the same for every worker.
+        """Return this request unchanged, because every worker gets the same request for its clients' stored updates.
 
-        Other requests have per-client coefficients, which this method restricts to the clients of one node.
+        Other kinds of requests hold one weight per client. They use this method to keep only one worker's weights.
         """
         return self
 
@@ -561,7 +568,10 @@ class StoredUpdatesRequest(_PerClientResultRequest):
         return self.add_absent_clients(total, terms.clients[positions], positions, rows)
 
     def add_absent_clients(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
-        """Append the last updates `rows` of this round's absent clients to `total`, the list for the server."""
+        """Collect the stored updates of the clients that are absent in this round, to send them to the server.
+
+        `rows` holds one update per client. The updates are appended to the list `total`.
+        """
         return self._append_client_results(total, clients, rows)
 
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
@@ -634,7 +644,7 @@ class SumPlan:
     Attributes
     ----------
     requests : the distinct requests, by name.
-    answered_by : for each name that the strategy used, the name of the distinct request that gives its result.
+    answered_by : maps the name of each of the strategy's requests to the entry of `requests` that computes it.
     cohort_sum : (name, factor) such that factor * sums[name] is the plain sum of the participants' updates. None if
         that sum is not needed.
     """
@@ -654,7 +664,10 @@ class SumPlan:
 
     @property
     def needs_reply_from_every_node(self) -> bool:
-        """Whether nodes without participants must also reply, because a sum covers all stored updates."""
+        """Whether every node (group of clients) must reply in this round, even if none of its clients takes part.
+
+        This is the case if the strategy requests a sum over the stored updates of all clients.
+        """
         return any(request.over == "all memories" for request in self.requests.values())
 
     @property
@@ -671,9 +684,10 @@ def plan_sums(requests: Mapping[str, SumRequest], size: int, *, rounds_stored: b
 
     Parameters
     ----------
-    rounds_stored : whether stored updates are rounded to less than float32, so that they differ from the sent ones.
-    needs_cohort_sum : whether the plain sum of the participants' updates is needed. It is derived from a proportional
-        sum if there is one, and requested otherwise.
+    rounds_stored : True if clients store their updates in a lower precision than float32. A stored update then differs
+        from the update that the client sent.
+    needs_cohort_sum : True if the unweighted sum of the participants' updates is needed too. If the strategy requests a
+        sum with equal weights, that sum is rescaled. Otherwise one more sum is requested.
     """
     sent: dict[str, SumRequest] = {}
     source: dict[str, str] = {}
@@ -715,13 +729,17 @@ def group_by_node(clients: _Ids, num_nodes: int, *, include_empty: bool = False)
 def select_request_for_node(asked: NodeRequest, places: _Ids, everyone: _Ids) -> NodeRequest:
     """Restrict the server's request for a sum of client updates to the clients of one node (a group of clients).
 
-    `places` are the positions of the node's participants in the cohort, and `everyone` holds all its client ids.
+    `places` holds the positions of the node's participants among all participants of the round. `everyone` holds the
+    ids of all clients of the node, including the absent ones.
     """
     return asked.select_clients(everyone if asked.over == "all memories" else places)
 
 
 def combine_node_replies(parts: Sequence[Sums], asked: Mapping[str, NodeRequest], size: int, buffers: int = 0) -> Sums:
-    """Add up the partial sums of all groups of clients in float64, in the given order. No replies give zeros."""
+    """Add up the partial sums of client updates that the nodes (groups of clients) sent to the server.
+
+    The sums are added in float64, in the given order. If no node replied, the result is zero.
+    """
     return {
         name: request.combine_replies([part[name] for part in parts], size, buffers) for name, request in asked.items()
     }

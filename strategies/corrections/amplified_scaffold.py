@@ -119,9 +119,9 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         return AmplifiedScaffoldState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
     def get_stored_vector_means(self, state: AmplifiedScaffoldState) -> dict[str, Vector]:
-        """Return the server's next control variate, the weighted mean of the mean gradients that clients store.
+        """Return the control variate that the server will use in Amplified SCAFFOLD's next window of `period` rounds.
 
-        It takes effect when the next period of `period` rounds begins.
+        Each client stores its mean gradient. The control variate is the weighted average of these gradients.
         """
         return {"next": state.next_mean}
 
@@ -136,13 +136,17 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         )
 
     def build_instructions(self, state: AmplifiedScaffoldState, cohort: Cohort) -> ClientInstructions:
-        """Send the server's control variate, and how often each client took part in this period of `period` rounds."""
+        """Send the clients the server's control variate, and each client's recent number of participations.
+
+        Amplified SCAFFOLD divides training into windows of `period` rounds. The count covers the current window.
+        """
         return ClientInstructions({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
     def ask(self, state: AmplifiedScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the weighted sum of the changes in the participants' next control variates.
+        """Request the weighted sum of the changes in the mean gradients that the participants store.
 
-        Amplified SCAFFOLD accumulates these during a period of `period` rounds, and uses them in the following period.
+        Amplified SCAFFOLD averages each client's gradients over a window of `period` rounds. These means become the
+        control variates of the next window.
         """
         weights = state.population.weights[cohort.clients]
         # c must be the mean of the memories as they are stored, after rounding.

@@ -70,15 +70,18 @@ class FedADMM(Correction[FedAdmmState]):
         return TrainingAdjustments(shift=lane.stored["dual"])
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        """Store each client's new dual variable, and its augmented model: local model + dual variable / rho."""
+        """Store two vectors on each client: its new ADMM dual variable, and (local model + dual variable / rho).
+
+        rho is the ADMM penalty coefficient. The server averages the changes in the second vector.
+        """
         dual = lane.stored["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
     def get_reference_vectors(self, lane: HookInputs) -> Mapping[str, Rows]:
         """Return each client's previously stored FedADMM vectors, so that only their change is compressed.
 
-        The vectors are the dual variable and the augmented model (local model + dual variable / rho). For a client that
-        has not participated yet, the global model serves as its previous augmented model.
+        The two vectors are the dual variable, and (local model + dual variable / rho). For a client that has not
+        participated yet, the global model takes the place of the second vector.
         """
         return {**lane.stored, "augmented": np.where(lane.has_stored[:, None], lane.stored["augmented"], lane.params)}
 
@@ -91,9 +94,10 @@ class FedADMM(Correction[FedAdmmState]):
         return ClientInstructions(proximal_mu=self.rho)
 
     def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request two weighted sums over the participants: their updates, and the changes in their augmented models.
+        """Request the two weighted sums over the participants from which FedADMM computes the server update.
 
-        In FedADMM, a client's augmented model is its local model + its dual variable / rho.
+        The first sum adds up the model updates. The second adds up the changes in (local model + dual variable / rho),
+        where rho is the ADMM penalty coefficient.
         """
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
@@ -101,7 +105,11 @@ class FedADMM(Correction[FedAdmmState]):
     def step(
         self, state: FedAdmmState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[FedAdmmState, Vector | None]:
-        """Turn the aggregated update into FedADMM's: the mean change of (local model + dual variable / rho)."""
+        """Replace the aggregated update with FedADMM's server update, and record which clients have participated.
+
+        The server update is the participants' mean change in (local model + dual variable / rho). rho is the ADMM
+        penalty coefficient.
+        """
         if len(cohort) == 0:  # the total weight would be 0
             return state, update
         weights, new = state.population.weights[cohort.clients], ~state.seen[cohort.clients]

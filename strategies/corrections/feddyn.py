@@ -72,7 +72,10 @@ class FedDyn(Correction[FedDynState]):
         return TrainingAdjustments(shift=-lane.stored["gradient"])
 
     def after_training(self, lane: HookInputs, trained: TrainedClients) -> Mapping[str, Rows]:
-        """Update each client's stored gradient by subtracting alpha times its model update."""
+        """Update the gradient estimate that each FedDyn client stores, by subtracting alpha times its model update.
+
+        alpha is FedDyn's regularization coefficient.
+        """
         return {"gradient": lane.stored["gradient"] - self.alpha * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> FedDynState:
@@ -90,7 +93,8 @@ class FedDyn(Correction[FedDynState]):
     def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the clients' updates, from which the server updates its state.
 
-        A second sum collects the rounding errors made when the clients store their gradients.
+        Clients may store their gradient estimates in low precision. A second sum collects the resulting rounding
+        errors.
         """
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{ROUNDING_ERROR_PREFIX}gradient")}

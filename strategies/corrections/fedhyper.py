@@ -82,15 +82,16 @@ class FedHyper(Correction[ClientLrState]):
     """The per-step scheduler: fedsim's additive variant, or the multiplicative rule of the authors' code."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Reject the options for adapting the learning rate after each local step, if `form` disables that."""
+        """Reject options for FedHyper's per-step learning rate adaptation if the rate adapts only between rounds."""
         for key, given in (("epsilon", self.epsilon is not None), ("step_rule", self.step_rule != "additive")):
             if given and self.form == "sl":
                 yield key, "only applies if the learning rate adapts at each local step; set form: cl or form: both"
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Reject rescaling stored updates by the learning rate (`memory.of: gradient`) together with FedHyper.
+        """Reject the setting `memory.of: gradient`, which does not work with FedHyper.
 
-        The rescaling ignores the changes that FedHyper makes to the learning rate.
+        That setting rescales clients' stored updates according to the learning rate schedule. FedHyper changes the
+        learning rate outside of the schedule, so the rescaling would be wrong.
         """
         if setting.rule.stores_updates and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (

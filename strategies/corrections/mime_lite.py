@@ -58,11 +58,14 @@ class MimeLite(Correction[MimeLiteState]):
     """The weight of the server's momentum in each local step; 0 turns the correction off."""
 
     def find_problems_in(self, setting: CorrectionContext) -> Iterator[tuple[str, str]]:
-        """Require SGD, because an adaptive optimizer would undo MimeLite's scaling of the gradient by 1 - beta."""
+        """Require SGD as the client optimizer for MimeLite.
+
+        MimeLite scales each gradient by 1 - momentum coefficient, and an adaptive optimizer would undo this scaling.
+        """
         yield from check_optimizer_is_sgd(setting, self.name, "adds the server's momentum to SGD steps")
 
     def before_training(self, lane: HookInputs) -> TrainingAdjustments:
-        """Add the server's momentum m, scaled by beta / (1 - beta), to every gradient."""
+        """Add beta / (1 - beta) times the server's momentum to every gradient; beta is the momentum coefficient."""
         shift = self.beta / (1.0 - self.beta) * lane.shared["m"]
         return TrainingAdjustments(
             shift=np.broadcast_to(shift, (len(lane.has_stored), len(shift)))

@@ -122,8 +122,8 @@ def check_optimizer_is_sgd(
 def compute_mean_gradients(trained: TrainedClients, shift: Rows, otherwise: Rows) -> Rows:
     """Recover each client's mean gradient over its local steps from its update, without the drift correction.
 
-    The result (C, d) is -delta / effective_lr - shift, where `shift` is the correction that was added to the gradients.
-    Clients that took no step, or had a learning rate of 0, get their row of `otherwise`.
+    The result (C, d) is -update / (effective learning rate) - (the correction that was added to the gradients).
+    `otherwise` (C, d) holds fallback gradients, for clients that took no step or had a learning rate of 0.
     """
     lr: Any = trained.effective_lr[:, None]
     moved = lr > 0  # (C, 1); a client that did not move reveals no gradient

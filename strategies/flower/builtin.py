@@ -89,13 +89,13 @@ def _construct_strategy(name: str, options: Mapping[str, Any]) -> FlowerStrategy
 
 
 def find_strategy_problems(config: FlowerStrategyConfig) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
-    problems = list(_check_options("", config.flower, config.options))
+    """Yield (option name, error message) if a Flower strategy is unknown, is unsupported or has invalid options."""
+    problems = list(_check_flower_strategy_options("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in problems)
     wrapper = known and is_wrapper_strategy(config.flower)
     if wrapper:
         inner = config.wrapped_strategy_or_fedavg
-        problems += _check_options("inner.", inner.flower, inner.options)
+        problems += _check_flower_strategy_options("inner.", inner.flower, inner.options)
         if inner.flower in list_strategy_names() and is_wrapper_strategy(inner.flower):
             problems.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
     elif known and config.inner is not None:
@@ -110,7 +110,7 @@ def find_strategy_problems(config: FlowerStrategyConfig) -> Iterator[tuple[str, 
     yield from problems
 
 
-def _check_options(prefix: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_flower_strategy_options(prefix: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if name in UNSUPPORTED:
         supported = ", ".join(other for other in list_strategy_names() if other not in UNSUPPORTED)
         yield f"{prefix}flower", f"{name} {UNSUPPORTED[name]}; use one of {supported}"

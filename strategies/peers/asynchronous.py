@@ -44,7 +44,7 @@ class UniformDelay:
     """Longest delay in ticks."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that the shortest delay is not larger than the longest."""
+        """Check that the minimum delay of a gossip message is not larger than the maximum delay."""
         if self.low > self.high:
             yield "high", f"must be at least low ({self.low}), got {self.high}"
 
@@ -68,7 +68,10 @@ class AsynchronousGossip:
     """The probability that a message is lost."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Check that `interval`, the range of a client's time between two trainings, is ordered as [low, high]."""
+        """Check that the option `interval` is ordered as [low, high].
+
+        The option is the range of the number of rounds that a client waits before it trains again.
+        """
         if self.interval[0] > self.interval[1]:
             yield "interval", f"must be [lowest, highest] with lowest <= highest, got {list(self.interval)}"
 
@@ -102,7 +105,7 @@ class AsynchronousGossip:
 class ClientTrainingSchedule:
     """The training schedule of asynchronous gossip: the round (tick) in which each client trains next.
 
-    It also counts the waiting intervals that each client has drawn so far.
+    After each training, a client waits for a random number of rounds. `turns` counts these random draws per client.
     """
 
     due: Ids

@@ -36,12 +36,13 @@ class SparseMixingMatrix:
 
     Attributes
     ----------
-    clients : (M,) the clients that merge, ascending.
+    clients : (M,) the ascending ids of the clients that average models.
     starts : (M + 1,) row k has the entries from starts[k] up to starts[k + 1].
     senders, sent : (K,) each model's sender and the round in which it was sent, ascending within a row. A client's own
         model counts as sent in this round.
     weights : (K,) the mixing weights, summing to 1 in each row.
-    targets : (K,) the weights of the models' variances in the target of the variance correction, summing to 1 per row.
+    targets : (K,) weights that sum to 1 per row, for variance correction. This correction rescales an averaged model so
+        that its parameter variance equals the weighted mean of the input models' variances.
     """
 
     clients: Ids
@@ -76,7 +77,7 @@ class SparseMixingMatrix:
         )
 
     def to_dense(self, num_clients: int) -> npt.NDArray[np.float64]:
-        """Return the dense mixing matrix (N, N), with identity rows for clients that do not merge."""
+        """Return the dense gossip mixing matrix (N, N). A client that keeps its model has an identity row."""
         dense = np.eye(num_clients)
         dense[self.clients, self.clients] = 0.0  # the entries below include each client's own weight
         # `+=` would drop a second model from the same sender
@@ -84,7 +85,7 @@ class SparseMixingMatrix:
         return dense
 
     def apply(self, values: Vector) -> Vector:
-        """Return the mixing matrix times a vector (N,)."""
+        """Multiply the gossip mixing matrix by a vector (N,) that has one value per client."""
         mixed = values.copy()
         if len(self.clients):
             mixed[self.clients] = np.add.reduceat(self.weights * values[self.senders], self.starts[:-1])
@@ -106,8 +107,10 @@ def build_mixing_matrix(
 
     Parameters
     ----------
-    out_degrees : (K,) d_j, the number of clients that each model was sent to.
-    now : the current round, in which a client's own model counts as sent.
+    receivers, senders : (K,) the client that received each model, and the client that sent it.
+    sent : (K,) the round in which each model was sent.
+    out_degrees : (K,) the number of clients that each model was sent to.
+    now : the current round number. It is recorded as the sending round of each client's own model.
     """
     clients, row_indices, counts = np.unique(receivers, return_inverse=True, return_counts=True)
     num_received = counts[row_indices]
@@ -128,14 +131,15 @@ def build_mixing_matrix(
     rows = SparseMixingMatrix(
         clients.astype(np.int64), starts, column_clients[order], sent_rounds[order].astype(np.int64), mixed, mixed
     )
-    return rows if target == "all" else _set_variance_target_weights(rows, target)
+    return rows if target == "all" else _add_variance_correction_weights(rows, target)
 
 
-def _set_variance_target_weights(rows: SparseMixingMatrix, target: VarianceTarget) -> SparseMixingMatrix:
-    """Add the weights that define each client's target in gossip's variance correction to a mixing matrix.
+def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceTarget) -> SparseMixingMatrix:
+    """Return the gossip mixing matrix with the weights that variance correction needs.
 
-    Averaging models shrinks the variance of their parameters, so the correction rescales the average. The target is the
-    variance of the client's own model, or the weighted mean of its neighbors' variances.
+    Averaging models shrinks the variance of their parameters, so each client rescales its average to a target variance.
+    The weights select this target: the variance of the client's own model, or the weighted mean of its neighbors'
+    variances.
     """
     is_own = rows.receivers == rows.senders
     if target == "self":
@@ -152,8 +156,9 @@ def _set_variance_target_weights(rows: SparseMixingMatrix, target: VarianceTarge
 def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
     """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
 
-    lambda_2 is the eigenvalue with the second largest modulus; the largest is the eigenvalue 1 of the constant vector.
-    For a fixed matrix, the result is its own gap for any T. The gap is 0 for an empty window or a disconnected graph.
+    The gap measures how fast gossip reaches consensus. `window` holds the matrices of T rounds. lambda_2 is the
+    product's eigenvalue with the second largest absolute value. If all T matrices are equal, the result is the gap of
+    that matrix. The gap is 0 if `window` is empty or the graph is disconnected.
     """
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0

@@ -16,22 +16,22 @@ class FedAvgVariant(Rule[InverseProbabilities]):
     """Base class of strategies such as FedProx and FedAdam, which average the participants' updates like FedAvg."""
 
     @property
-    def _fedavg(self) -> FedAvg:
+    def _underlying_fedavg_rule(self) -> FedAvg:
         return FedAvg(weights=self.weights)  # only the aggregation; the server options stay with this rule
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         """Return FedAvg's initial state."""
-        return self._fedavg.start(params, population)
+        return self._underlying_fedavg_rule.start(params, population)
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the participants' updates."""
-        return self._fedavg.ask(state, cohort)
+        return self._underlying_fedavg_rule.ask(state, cohort)
 
     def step(
         self, state: InverseProbabilities, cohort: Cohort, sums: Sums
     ) -> tuple[InverseProbabilities, Vector | None]:
         """Divide the weighted sum of the updates by the participants' total weight, as FedAvg does."""
-        return self._fedavg.step(state, cohort, sums)
+        return self._underlying_fedavg_rule.step(state, cohort, sums)
 
 
 @dataclass(frozen=True, kw_only=True)

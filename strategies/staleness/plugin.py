@@ -21,7 +21,7 @@ from fedsim.strategies.staleness import StalenessWeight
 
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
-    """Validate a user's function or class and return its config class for `staleness:`."""
+    """Validate a user's function or class that weights stale updates, and return a dataclass for its options."""
     if isinstance(plugin_ref.target, type):
         cls = check_plugin_subclass(
             extension_point, plugin_ref, StalenessWeight, "a staleness weight must define compute"
@@ -48,7 +48,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 
 def _check_staleness_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:
-    """Return a plugin's result as an array. Raise PluginError unless it has one finite weight >= 0 per staleness."""
+    """Return the weights that a user's staleness function computed, as an array.
+
+    Raise PluginError unless there is one finite, non-negative weight for each update.
+    """
     where = f"{plugin_ref.text}: {plugin_ref.location}"
     try:
         weights: Vector = np.asarray(returned, np.float64).reshape(staleness.shape)

@@ -38,7 +38,8 @@ def discover_config_classes(package: str, path: Iterable[str], key: str) -> dict
 def create_lazy_catalog(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
     """Return a function that lists a package's config classes by name, and imports the package only when called.
 
-    This lets an interface in `core` have an option whose choices are defined in a higher layer.
+    The delayed import avoids a circular import. For example, the base class of strategies in `fedsim.core` can offer
+    the drift corrections as an option, although their package imports `fedsim.core`.
     """
 
     @cache

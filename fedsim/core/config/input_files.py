@@ -40,7 +40,7 @@ DOWNLOAD_PREFIX = "downloaded:"
 class InputPathMarker:
     """A type annotation that marks a string field of a config as the path of an input file.
 
-    With `or_name=True`, the field also accepts a name that does not refer to a file.
+    With `or_name=True`, the field may hold a plain name instead of a path. Such a name is not treated as a file.
     """
 
     or_name: bool = False
@@ -52,12 +52,12 @@ InputPath = Annotated[str, InputPathMarker()]
 
 @dataclass(frozen=True)
 class InputFile:
-    """An input file of a run.
+    """A file that a run reads, such as a dataset, with the scenario key that refers to it.
 
     Attributes
     ----------
     key : the config key that names the file or its folder.
-    role : the file's purpose among the files of that key. Empty if the key names a single file.
+    role : a label that distinguishes the files if one key refers to several. Otherwise it is empty.
     path : the location of the file.
     """
 
@@ -163,7 +163,10 @@ def get_field_types(cls: type) -> Mapping[str, Any]:
 def iterate_input_files(
     config: Any, folder: str, key: tuple[str, ...] = (), annotation: Any = Any
 ) -> Iterator[InputFile]:
-    """Yield every input file of a config and its nested configs. `annotation` is the type of the enclosing field."""
+    """Yield every input file, such as a dataset, that a scenario section or its subsections refer to.
+
+    Relative paths start at `folder`. `key` is the section's scenario key, and `annotation` is its declared type.
+    """
     if is_dataclass(config) and not isinstance(config, type):
         listed: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
         for config_field in fields(config):
@@ -232,7 +235,8 @@ def _type_may_hold_input_paths(annotation: Any) -> bool:
 def hash_input_file(file: InputFile, known: Sequence[HashedInputFile] = ()) -> HashedInputFile:
     """Hash the content of an input file or folder.
 
-    The content is not read again if its size and timestamps match an entry of `known` or an earlier call.
+    `known` lists files that were hashed before. If the file's size and timestamps have not changed since then, or since
+    an earlier call, the earlier hash is reused.
 
     Raises
     ------

@@ -17,7 +17,9 @@ T = TypeVar("T", bound=type)
 
 
 def resolve_field_name(key: str, fields: Container[str]) -> str:
-    """Return the config field for a key, resolving alternative spellings. A field with exactly that name wins.
+    """Return the name of the dataclass field that a scenario key sets, allowing American or British spelling.
+
+    If a field has exactly the key's spelling, that field is preferred.
 
     >>> resolve_field_name("normalize", ["normalise"]), resolve_field_name("normalize", ["normalise", "normalize"])
     ('normalise', 'normalize')

@@ -21,7 +21,7 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
     """Convert a config object to nested dicts, lists and scalars, for saving it as JSON or YAML.
 
     With `later=False`, an option that a newer release introduced is omitted while it has its default value. With
-    `preset=False`, an option is omitted if it has the value that the config's selected preset gives it.
+    `preset=False`, an option is omitted if its value equals that of the selected preset (a named set of values).
     """
     if is_dataclass(value) and not isinstance(value, type):
         fields_by_name = {f.name: f for f in fields(value)}
@@ -40,7 +40,8 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
 def get_config_options(config: Any, *, preset: bool = False) -> dict[str, Any]:
     """Return a config object's options as a dict.
 
-    If the config selects a preset, options that have the preset's value are left out, unless `preset=True`.
+    A preset is a named set of option values, such as a paper's settings. Options whose value equals that of the
+    selected preset are left out. Pass `preset=True` to include them.
 
     >>> from dataclasses import dataclass
     >>> @dataclass
@@ -75,7 +76,8 @@ def format_short_value(value: Any) -> str:
 def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
     """Return whether a config object equals a saved config, which an earlier release may have written.
 
-    A key that `stored` lacks did not exist yet, so it must be at its default. `ignore` lists top-level keys to skip.
+    If the saved config `stored` lacks an option, that option was added in a later release and must have its default
+    value. `ignore` lists top-level keys that are not compared.
 
     >>> from dataclasses import dataclass
     >>> @dataclass

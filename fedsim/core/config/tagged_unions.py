@@ -13,7 +13,10 @@ from typing import Any, get_args
 
 @dataclass(frozen=True)
 class TaggedConfigUnion:
-    """Marks a union of config classes, of which a scenario selects one by the value of `key`, such as `kind`."""
+    """A type annotation for a scenario section that can be one of several config classes.
+
+    One key of the section selects the class, as `kind` does in `schedule: {kind: cosine}`. `key` is that key's name.
+    """
 
     key: str
 
@@ -27,11 +30,14 @@ class TaggedConfigUnion:
         return tag
 
     def get_config_classes(self, union: Any) -> dict[str, type]:
-        """Return the config classes of a union, by the names that select them in a scenario."""
+        """Return the alternative config classes of a scenario section, keyed by the names that select them."""
         return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
-        """Return a tagged-union core schema, so that validation errors refer only to the selected member."""
+        """Return the Pydantic schema for a scenario section that can be one of several config classes.
+
+        Pydantic then reports errors only for the class that the scenario selects, not for all the alternatives.
+        """
         choices = {tag: handler.generate_schema(cls) for tag, cls in self.get_config_classes(source).items()}
         return {"type": "tagged-union", "discriminator": self.key, "choices": choices}
 
@@ -42,9 +48,10 @@ class OneOf(TaggedConfigUnion):
 
     `key` is the scenario key that holds the name.
 
-    The classes are looked up on demand, because a catalog can grow and configs can be nested. With an extension point,
-    the field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed
-    package. A bare name is short for the mapping `{key: name}`.
+    The catalog maps names to config classes. It is read on demand, because it can grow and configs can be nested. If
+    `extension_point` is set, the field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name
+    registered by an installed package. A scenario may give just the name: `strategy: fedavg` is short for `strategy:
+    {name: fedavg}`.
     """
 
     get_catalog: Callable[[], Mapping[str, type]]
@@ -54,5 +61,5 @@ class OneOf(TaggedConfigUnion):
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
     def get_config_classes(self, union: Any) -> dict[str, type]:
-        """Return the built-in config classes that the field accepts, by name."""
+        """Return the built-in config classes that a scenario key accepts, such as all strategies, by name."""
         return dict(self.get_catalog())
