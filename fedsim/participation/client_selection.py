@@ -19,9 +19,11 @@ from fedsim.participation import periodicity
 class ClientSelection:
     """Client sampling: in each round, the server picks a fixed number of the available clients.
 
-    With `cyclic`, this is the cyclic client participation of Cho et al., "On the convergence of federated averaging
-    with cyclic client participation", ICML 2023. The participation probabilities are known exactly if the number of
-    available clients is not random (`full`, `uniform`, `cyclic`). For other processes, `select` makes them unknown.
+    Combined with `cyclic` availability, this is the cyclic client participation of Cho et al., "On the convergence of
+    federated averaging with cyclic client participation", ICML 2023.
+
+    fedsim knows the resulting participation probabilities only if the number of available clients is not random. That
+    holds for the participation kinds `full`, `uniform` and `cyclic`.
     """
 
     size: Annotated[int, Ge(1)]
@@ -35,7 +37,10 @@ class ClientSelection:
 
 
 def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: int) -> Ids:
-    """Return a seeded uniform sample of `size` client IDs in ascending order, or all IDs if there are no more."""
+    """Sample `size` of the available clients uniformly, with a seed, and return their sorted IDs.
+
+    If at most `size` clients are available, all of them are returned.
+    """
     if len(available) <= size:
         return available
     numbers = draw_uniforms(derive_rng_key(seed, purpose, round), available)
@@ -44,9 +49,9 @@ def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: in
 
 @dataclass(frozen=True, eq=False)
 class ClientSamplingProcess:
-    """Samples `size` clients uniformly from those that another participation process makes available.
+    """Samples `size` clients per round uniformly from those that another participation process makes available.
 
-    With the same seed, a larger size selects the same clients and more.
+    For a fixed seed, raising `size` only adds clients to a round.
     """
 
     seed: int
@@ -64,9 +69,10 @@ class ClientSamplingProcess:
 
     @property
     def _fixed_available_client_count(self) -> int | None:
-        """The number of available clients per round before the server samples from them, or None.
+        """The constant number of clients that are available for sampling in each round, or None.
 
-        It is known only if that number is constant and all sets of clients of that size are equally likely.
+        The result is None unless the number is constant and the available clients are a uniformly random subset of all
+        clients.
         """
         count: int | None = getattr(self.inner, "fixed_size", None)
         return count

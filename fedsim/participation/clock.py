@@ -67,7 +67,8 @@ class VirtualClock:
     ) -> Vector:
         """Return the simulated seconds that each client needs to download, train and upload in a round.
 
-        The steps and the bytes are each either one number or one number per client.
+        The number of local steps and the downloaded and uploaded bytes can each be one number, or one number per
+        client.
         """
         seconds = (
             np.asarray(bytes_down, dtype=np.float64) / self.down_bytes_per_s[clients]
@@ -80,12 +81,13 @@ class VirtualClock:
 
     def draw_jitter(self, round: int, clients: Ids) -> Vector:
         """Return the log-normal random factor that multiplies each client's completion time in a round."""
-        return np.exp(self.jitter * _draw_normals(self.seed, round, clients))
+        return np.exp(self.jitter * _draw_standard_normal_per_client(self.seed, round, clients))
 
     def count_needed_replies(self, num_invited: int) -> int:
-        """Return how many replies the server waits for before it ends a round with over-selection.
+        """Return how many replies the server waits for, if it invited extra clients to avoid waiting for stragglers.
 
-        This is the target cohort size if there is one, or else floor(invited / over_selection), but at least one.
+        The result is `target_cohort_size` if that is set. Otherwise, it is the number of invited clients divided by the
+        factor `over_selection`, rounded down, but at least one.
 
         >>> speeds = [np.ones(20)] * 3
         >>> VirtualClock(1, *speeds, over_selection=1.3).count_needed_replies(13)
@@ -107,10 +109,13 @@ class VirtualClock:
         bytes_up: npt.ArrayLike,
         silent: Mask | None = None,
     ) -> RoundArrivals:
-        """Simulate when the invited clients reply, and classify each reply as accepted, late or surplus.
+        """Simulate when a round's invited clients reply, and classify each reply as accepted, late or surplus.
 
-        Ties go to the smaller client ID, and a reply exactly at the deadline is accepted. `silent` masks the invited
-        clients whose reply never arrives. They are returned as accepted, so that the engine counts their faults.
+        A surplus reply meets the deadline, but arrives after the server has enough replies. Ties go to the smaller
+        client ID, and a reply exactly at the deadline is accepted.
+
+        `silent` is a mask of the invited clients whose reply is lost by an injected fault. If they would have met the
+        deadline, they are listed as accepted, so that their faults are counted later.
         """
         completion_s = self.compute_completion_seconds(round, invited, steps, bytes_down, bytes_up)
         in_time = completion_s <= (np.inf if self.deadline_s is None else self.deadline_s)
@@ -128,7 +133,7 @@ class VirtualClock:
         return RoundArrivals(invited[accepted], invited[~in_time], invited[in_time & ~accepted], seconds)
 
 
-def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:
+def _draw_standard_normal_per_client(seed: int, round: int, clients: Ids) -> Vector:
     """Return one standard normal number per client, which depends only on the seed, the round and the client's ID.
 
     This uses the transform of Box and Muller (1958).

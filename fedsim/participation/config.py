@@ -96,9 +96,10 @@ class Participation(ABC):
         yield from ()
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) for options that conflict with the number of clients, and for invalid files.
+        """Yield (key, error message) for participation options that do not fit the client count, and for invalid files.
 
-        This method may use `world.num_clients` and `world.folder`, but not the labels, because no data is loaded yet.
+        `world` describes the run. An implementation may use `world.num_clients` and `world.folder`, but not the
+        clients' labels, because no data is loaded yet.
         """
         yield from ()
 
@@ -122,9 +123,9 @@ class Participation(ABC):
         yield from self.find_modulate_and_select_problems(world)
 
     def _check_time_varying_pattern(self, modulation: Modulation, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if a time-varying pattern does not fit the participation probabilities.
+        """Yield (key, error message) if a pattern such as a sine wave cannot scale the clients' probabilities.
 
-        Probabilities that are drawn from a distribution are checked later, when the run starts.
+        Participation probabilities that are drawn from a distribution are checked later, when the run starts.
         """
         try:
             process = self.build_unmodified_process(world)
@@ -176,10 +177,10 @@ def prefix_error_keys(key: str, problems: Iterable[tuple[str, str]]) -> Iterator
 def build_nested_process_environment(
     world: EnvironmentInfo, index: int, first: int = 0, size: int | None = None
 ) -> EnvironmentInfo:
-    """Return the seed and clients for one of the processes inside a combined process such as `groups`.
+    """Return the seed and the clients for a participation process that is nested in another, such as `groups`.
 
-    The child process gets `size` clients, starting at client `first`. Its seed is a hash of the parent's seed and of
-    `index`, so that the child processes are independent.
+    The nested process gets `size` clients, starting at client ID `first`. `index` is its position among the nested
+    processes. Its seed is a hash of the outer seed and `index`, so that the nested processes are independent.
     """
     size = world.num_clients if size is None else size
     counts = world.label_counts

@@ -80,7 +80,10 @@ class TwoLevelProbabilities(ProbabilityDistribution):
     """The participation probability of the clients that take part rarely."""
 
     def draw(self, world: EnvironmentInfo) -> Vector:
-        """Return each client's participation probability: `high` for the first clients, and `low` for the rest."""
+        """Return each client's participation probability, which is one of two values.
+
+        The fraction `share` of the clients with the lowest IDs gets the value `high`, and the rest get `low`.
+        """
         return np.where(np.arange(world.num_clients) < round(self.share * world.num_clients), self.high, self.low)
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -48,9 +48,9 @@ class ProcessWithoutHeldOutClients:
 
     @property
     def probabilities(self) -> Vector | None:
-        """Each client's participation probability before some clients were held out of training.
+        """Each client's participation probability, ignoring that some clients are reserved for evaluation.
 
-        The values of held-out clients are not set to 0, because strategies divide by these probabilities.
+        These held-out clients never train. Their probabilities are not set to 0, because strategies divide by them.
         """
         return self.process.probabilities
 

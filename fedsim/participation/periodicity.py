@@ -67,9 +67,10 @@ def are_periodic_patterns_uncorrelated(periods: list[int | None]) -> bool:
 def compute_mean_probabilities(process: ParticipationProcess, closed_form: Vector | None = None) -> Vector | None:
     """Return each client's participation probability, averaged over one period of a participation process.
 
-    The result is None if the probabilities are unknown or the average would take too long to compute. `closed_form`
-    holds the same probabilities from a formula that assumes uncorrelated participation patterns. It is used wherever it
-    agrees with the average, because it has no rounding error.
+    The result is None if the probabilities are unknown or the average would take too long to compute.
+
+    `closed_form` is an optional estimate of the same probabilities from a formula. Where the estimate agrees with the
+    computed average, the estimate is returned, because it has no rounding error from summation.
     """
     rounds = get_period(process)
     if rounds is None or rounds > MAX_PERIOD or rounds * process.num_clients > MAX_CLIENT_ROUNDS:

@@ -34,7 +34,7 @@ class CustomParticipationProcess:
     seed: int
 
     def cohort(self, round: int) -> Ids:
-        """Call the user's process, validate the result, and return the sorted IDs of a round's participants."""
+        """Return the sorted, validated IDs of the clients that a user-defined process selects in a round."""
         with running_user_code(self.reference, self.seed, round):
             values = np.asarray(self.inner.cohort(round))
         ids = np.unique(values)
@@ -65,16 +65,21 @@ class CustomParticipationProcess:
 
     @property
     def period(self) -> int | None:
-        """The number of rounds after which the user's participation probabilities repeat, or None if it is unknown.
+        """The number of rounds after which a user-defined process's participation probabilities repeat, or None.
 
-        A period above 1 is used only if the user's process also has the method `expected`.
+        A period above 1 is used only if that process also gives the probabilities of single rounds, through its method
+        `expected`.
         """
         value = getattr(self.inner, "period", None)  # The user may use this name for an unrelated option.
-        return value if isinstance(value, int) and (value == 1 or (value > 1 and self._has_expected_method)) else None
+        return (
+            value
+            if isinstance(value, int) and (value == 1 or (value > 1 and self._has_per_round_probabilities))
+            else None
+        )
 
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if the user's process lacks it."""
-        if not self._has_expected_method:
+        if not self._has_per_round_probabilities:
             return self.probabilities if self.period == 1 else None
         with running_user_code(self.reference, self.seed, round):
             value = self.inner.expected(round)
@@ -86,7 +91,7 @@ class CustomParticipationProcess:
         return values
 
     @property
-    def _has_expected_method(self) -> bool:
+    def _has_per_round_probabilities(self) -> bool:
         return callable(getattr(self.inner, "expected", None))
 
     def _build_plugin_error(self, text: str) -> PluginError:
@@ -150,7 +155,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 
 def _reduce_seed_to_63_bits(world: EnvironmentInfo) -> EnvironmentInfo:
-    """Reduce the seed to 63 bits for user code, because PyTorch rejects the 128-bit seeds of nested processes."""
+    """Reduce a random seed to 63 bits before it is passed to a user-defined participation process.
+
+    fedsim derives 128-bit seeds for nested participation processes, and PyTorch rejects seeds that large.
+    """
     return replace(world, seed=world.seed % 2**63)
 
 

@@ -70,11 +70,13 @@ def _reject_fixed_schedules(config: Participation) -> None:
 def freeze_run_level_randomness(
     config: Participation, world: EnvironmentInfo, *, chained: bool = False
 ) -> Participation:
-    """Return a copy of a participation config from which the probe can resample cohorts by changing the seed.
+    """Return a copy of a participation config in which a new seed changes only who is sampled in each round.
 
-    Values that are drawn once per run (the clients' probabilities and random graphs) are replaced with constants.
+    The bias and variance probe uses this copy to resample a round's participants. Values that are drawn once per run
+    (the clients' probabilities and random graphs) are replaced with constants.
 
-    Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
+    Markov availability is replaced with independent Bernoulli draws, which have the same distribution in a single
+    round. Set `chained` to keep the Markov chains.
     """
     if isinstance(config, Markov):
         listed = tuple(resolve_probabilities(config.probabilities, world).tolist())

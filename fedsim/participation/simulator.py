@@ -22,7 +22,7 @@ from fedsim.participation.clock import RoundArrivals, VirtualClock
 class RoundAttendance:
     """The clients that were selected in a round and, if time is simulated, which of them replied in time.
 
-    `model_bytes` is the size of the model in each direction.
+    `model_bytes` is the size of the model that each client downloads and uploads.
     """
 
     round: int

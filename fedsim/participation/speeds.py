@@ -58,7 +58,10 @@ class TwoSpeeds(SpeedDistribution):
     """The speed of the slow clients."""
 
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return each client's speed: `high` for the first clients, and `low` for the rest."""
+        """Return each client's device speed, which is one of two values.
+
+        The fraction `share` of the clients with the lowest IDs gets the speed `high`, and the rest get `low`.
+        """
         return np.where(np.arange(num_clients) < round(self.share * num_clients), self.high, self.low)
 
 
@@ -100,7 +103,7 @@ def check_speeds(speeds: Speeds) -> Iterator[tuple[str, str]]:
 def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Vector:
     """Convert a number, list or distribution of device speeds to an array with one entry per client.
 
-    `name` is the option that holds the speeds. Each option has its own random generator.
+    `name` says which speed it is, such as `steps_per_s`. Speeds with different names are drawn independently.
     """
     if isinstance(speeds, SpeedDistribution):
         return np.asarray(speeds.draw(create_generator(seed, f"devices.{name}"), num_clients), dtype=np.float64)

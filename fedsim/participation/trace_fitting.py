@@ -31,13 +31,13 @@ cyclic fit uses."""
 
 @dataclass(frozen=True)
 class FittedProcess:
-    """A participation process that was fitted to an availability trace, with the errors of the fit.
+    """A participation process that was fitted to a recorded trace of client availability, with the errors of the fit.
 
     Attributes
     ----------
     config : the options of the fitted process.
-    yaml : the same process as the value of `participation:`.
-    errors : the standard error or misfit of each fitted quantity.
+    yaml : the same options as YAML text, to paste under `participation:` in a scenario.
+    errors : the standard error or the fitting error of each fitted quantity, by name.
     """
 
     config: Participation
@@ -46,10 +46,11 @@ class FittedProcess:
 
 
 def fit_markov_availability(available: AvailabilityMatrix) -> FittedProcess:
-    """Fit one two-state Markov chain to the availability of all clients, by maximum likelihood given the first round.
+    """Fit one two-state Markov chain to the recorded availability of all clients, by maximum likelihood.
 
-    A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
-    standard error of A is sqrt(A (1 - A) / n); that of p follows by the delta method.
+    The likelihood is conditioned on the first round. A is the observed frequency with which an absent client returns,
+    and D the frequency with which a present client leaves. The participation probability is p = A / (A + D). The
+    standard error of A is sqrt(A (1 - A) / n) for n observed absences. The delta method gives the standard error of p.
     """
     now, after = available[:-1], available[1:]
     away, present = int((~now).sum()), int(now.sum())
@@ -89,8 +90,8 @@ def fit_cyclic_availability(available: AvailabilityMatrix) -> FittedProcess:
 def _measure_cyclic_fit_error(available: AvailabilityMatrix, period: int) -> tuple[float, int]:
     """Fit periodic client availability with a given period to a trace, and return the error and the window length.
 
-    The error is the share of (round, client) pairs that differ. The window is the part of a period in which a client is
-    available.
+    The error is the share of (round, client) pairs in which the fitted availability differs from the trace. The window
+    is the part of a period in which a client is available.
     """
     rounds, clients = available.shape
     window = min(max(1, round(period * float(available.mean()))), period)
@@ -164,10 +165,14 @@ def sample_availability(process: ParticipationProcess, rounds: int) -> Availabil
 
 
 def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[AvailabilityMatrix, str]:
-    """Read a trace into a boolean availability matrix (rounds, clients), and describe its rounds in words.
+    """Read a client availability trace. Return a boolean matrix (rounds, clients) and a description for the user.
 
-    A trace is a CSV file with client,start_s,end_s, FedScale's availability file, or a file from `fedsim schedule`. By
-    default a round lasts the largest whole number of seconds that divides all times, or else a thousandth of the trace.
+    The trace is a CSV file with the columns client, start_s and end_s, FedScale's availability file, or a file from
+    `fedsim schedule`.
+
+    `round_s` is the length of a round in seconds. The default is the largest whole number that divides all times in the
+    trace. If there is no such number, or it gives too many rounds, the default is a thousandth of the
+    trace's duration.
     """
     if path.suffix.lower() == ".npz":
         if round_s is not None:

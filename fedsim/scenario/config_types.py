@@ -64,8 +64,6 @@ class AllowedValues:
         """Return the config class that a scenario section selects by its `kind` or `name`, or None if there is none.
 
         For example, `{kind: ray}` selects `RayEngine`. Plugin paths are resolved against `folder`.
-
-        Plugin paths are resolved against `folder`.
         """
         if self.config_classes is None:
             return None
@@ -91,7 +89,8 @@ class AllowedValues:
     def expand_shorthand_name(self, name: Any) -> Mapping[str, Any] | None:
         """Expand a scenario shorthand such as `fedavg` to `{name: fedavg}`. Return None if the value is no shorthand.
 
-        If the key also accepts plain values, only the name of a config class or a plugin is a shorthand.
+        Some scenario keys also accept ordinary strings. For such a key, a string is expanded only if it names a config
+        class or a plugin.
         """
         if self.name_expander is None or not isinstance(name, str):
             return None

@@ -100,8 +100,8 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None =
 def list_current_and_legacy_hashes(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[str, str, str]:
     """Return all hashes that can identify a stored run of a scenario, including those of earlier fedsim releases.
 
-    They are the current hash, a hash that uses the names of input files instead of their contents, and the hash of
-    release 0.1.
+    They are the current scenario hash, a variant that hashes the names of input files instead of their contents, and
+    the hash that release 0.1 computed.
     """
     by_name = _collect_hashed_settings(scenario, ())
     release_0_1 = dict(by_name)

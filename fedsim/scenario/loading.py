@@ -137,7 +137,7 @@ def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     >>> override(scenario, ["client.lr=0.5"]).client.lr
     0.5
     """
-    return _validate_scenario(_reread_with_overrides(scenario, overrides))
+    return _validate_scenario(_reload_scenario_with_overrides(scenario, overrides))
 
 
 def apply_quick_overrides(scenario: Scenario) -> Scenario:
@@ -201,7 +201,7 @@ def expand_sweep(
     [1, 2]
     """
     if isinstance(source, Scenario):
-        raw = _reread_with_overrides(source, overrides)
+        raw = _reload_scenario_with_overrides(source, overrides)
     elif isinstance(source, Mapping):
         raw = read_scenario_from_mapping(source, overrides, None)
     else:
@@ -237,7 +237,10 @@ def expand_sweep(
 def _find_duplicate_sweep_values(
     runs: Sequence[Scenario], axes: Mapping[str, Sequence[Node]], sweep: Mapping[str, Any]
 ) -> Iterator[Problem]:
-    """Yield an error for each value under `sweep:` that repeats an earlier value in a different notation."""
+    """Yield an error for each value under `sweep:` that is written differently from an earlier one but is equivalent.
+
+    An example is `fedavg` followed by `{name: fedavg}`, which would run the same experiment twice.
+    """
     stride = len(runs)
     for key, items in axes.items():
         stride //= len(items)  # The last key varies fastest.
@@ -249,7 +252,7 @@ def _find_duplicate_sweep_values(
                     yield build_error_at_location(items[index].location, f"sweep.{key}.{index}", text)
 
 
-def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
+def _reload_scenario_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
     """Apply overrides to the parsed YAML from which a scenario was loaded, and return the result.
 
     If the scenario object was changed after loading, its current fields are used instead of that YAML.
@@ -396,7 +399,10 @@ def _find_sweep_problems(
 
 
 def _find_duplicate_value_indices(values: Sequence[Any]) -> Iterator[int]:
-    """Yield the list indices of the sweep values that repeat an earlier value. 1 equals 1.0, but not true."""
+    """Yield the list index of each value in a parameter sweep that repeats an earlier value.
+
+    The numbers 1 and 1.0 count as equal, but the boolean `true` differs from both.
+    """
     scalars: set[tuple[bool, Any]] = set()  # A set keeps a long list of seeds from taking quadratic time.
     others: list[Any] = []
     for index, value in enumerate(values):
@@ -450,21 +456,24 @@ def _resolve_python_object_references(raw: RawScenario) -> RawScenario:
     """
     if raw.tree is None or not _provided_objects.get():
         return raw
-    tree = _replace_object_references(raw.tree, ())
+    tree = _replace_references_with_python_objects(raw.tree, ())
     assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
 
-def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
+def _replace_references_with_python_objects(node: Node, path: tuple[str, ...]) -> Node:
     if isinstance(node, MappingNode):
         entries = {
-            name: MappingEntry(entry.key_location, _replace_object_references(entry.node, (*path, name)))
+            name: MappingEntry(entry.key_location, _replace_references_with_python_objects(entry.node, (*path, name)))
             for name, entry in node.entries.items()
         }
         return MappingNode(entries, node.location)
     if isinstance(node, ListNode):
         return ListNode(
-            tuple(_replace_object_references(item, (*path, str(number))) for number, item in enumerate(node.items)),
+            tuple(
+                _replace_references_with_python_objects(item, (*path, str(number)))
+                for number, item in enumerate(node.items)
+            ),
             node.location,
         )
     if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT_PREFIX}:"):
@@ -472,7 +481,7 @@ def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
     for option in _provided_objects.get():
         prefix = () if isinstance(option, str) else tuple(option[0].split("."))
         if prefix and path[: len(prefix)] == prefix:
-            value = _get_value_at_path(option[1], path[len(prefix) :], node.location)
+            value = _get_nested_value_at_key_path(option[1], path[len(prefix) :], node.location)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED_PREFIX) else "all"
             # The reference must match, or this is a different object.
             if value is not None and str(build_plugin_ref_from_object(value, None, hashing).text) == node.value:
@@ -480,19 +489,20 @@ def _replace_object_references(node: Node, path: tuple[str, ...]) -> Node:
     return node
 
 
-def _get_value_at_path(value: Any, path: Sequence[str], location: SourceLocation) -> Any:
-    """Return the value at a key path inside nested Python objects, or None if there is none.
+def _get_nested_value_at_key_path(value: Any, path: Sequence[str], location: SourceLocation) -> Any:
+    """Return the value at a scenario key path inside nested dicts, lists or objects, or None if there is none.
 
-    A last key such as `name` or `kind`, which selects a plugin, gives the plugin object itself.
+    The path can end in a key that selects a plugin, such as `name` or `kind`. The result is then the user's plugin
+    object.
     """
     if not path:
         return value
     name = path[0]
     if isinstance(value, Mapping) and name in value:
-        return _get_value_at_path(value[name], path[1:], location)
+        return _get_nested_value_at_key_path(value[name], path[1:], location)
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
-        return _get_value_at_path(value[int(name)], path[1:], location)
+        return _get_nested_value_at_key_path(value[int(name)], path[1:], location)
     if len(path) == 1:
         tag = plugin_object_to_yaml_mapping(PythonObject(value), location, name).entries[name].node
         return tag.value.target if isinstance(tag, ScalarNode) and isinstance(tag.value, PythonObject) else None
-    return _get_value_at_path(getattr(value, name), path[1:], location) if hasattr(value, name) else None
+    return _get_nested_value_at_key_path(getattr(value, name), path[1:], location) if hasattr(value, name) else None

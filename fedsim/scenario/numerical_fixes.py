@@ -15,9 +15,9 @@ from fedsim.strategies.fednova import FedNova
 
 @dataclass(frozen=True)
 class NumericalFix:
-    """A bug fix in fedsim that changed numerical results.
+    """A bug fix in fedsim that changed numerical results, recorded so that users can be warned about older runs.
 
-    `since_format` is the first version of the run folder format with the fix. Older runs can be affected by the bug.
+    Each run folder stores a format version. `since_format` is the first format version whose runs include the fix.
     """
 
     since_format: int
@@ -38,9 +38,10 @@ NUMERICAL_FIXES = (
 
 
 def describe_numerical_fixes(scenario: Scenario, first_format: int) -> list[str]:
-    """Return a message for each numerical bug fix that was released after a stored run began and affects that run.
+    """Return a warning for each bug that affected the results of a stored run and that fedsim has fixed since.
 
-    `first_format` is the version of the run folder format in which the run began.
+    `first_format` is the format version of the run's folder when the run began. It identifies the fixes that the run
+    lacks.
     """
     return [
         f"{fix.description} was corrected after this run began (see Numerics in the changelog)"

@@ -42,7 +42,7 @@ def merge_yaml_trees(
         and override.entries
         and all(k.isdecimal() for k in override.entries)
     ):
-        return _merge_list_items(base, override, annotation, report, path)
+        return _override_list_items_by_index(base, override, annotation, report, path)
     allowed = get_allowed_values(annotation)
     base = expand_shorthand_to_mapping(base, allowed)
     if not (isinstance(override, ScalarNode) and isinstance(override.value, PythonObject)):
@@ -58,7 +58,7 @@ def merge_yaml_trees(
     }
     override = normalize_key_spelling(override, allowed, report.folder, scalars)
     merged = (
-        _keep_options_valid_for_new_class(base, override, annotation, report.folder)
+        _keep_options_valid_for_new_kind(base, override, annotation, report.folder)
         if _override_changes_config_class(base, override, annotation)
         else dict(base.entries)
     )
@@ -84,7 +84,7 @@ def _override_changes_config_class(base: MappingNode, override: MappingNode, ann
     return before is not None and bool(before != yaml_node_to_python_value(override.entries[allowed.tag_key].node))
 
 
-def _keep_options_valid_for_new_class(
+def _keep_options_valid_for_new_kind(
     base: MappingNode, override: MappingNode, annotation: Any, folder: str
 ) -> dict[str, MappingEntry]:
     """Return the options of a scenario section that remain valid when an override changes its `kind` or `name`.
@@ -110,7 +110,7 @@ def _keep_options_valid_for_new_class(
     return {name: base.entries[name] for name in shared if name in base.entries}
 
 
-def _merge_list_items(
+def _override_list_items_by_index(
     base: ListNode, override: MappingNode, annotation: Any, report: ValidationContext, path: tuple[str, ...]
 ) -> ListNode:
     inner = get_allowed_values(annotation).item_type
@@ -155,9 +155,10 @@ def drop_superseded_overrides(values: Sequence[tuple[str, Node]]) -> list[tuple[
 
 
 def find_keys_selecting_config_class(dotted: str, node: Node, get_type: Callable[[str], Any]) -> Iterator[str]:
-    """Yield the scenario keys at which an override names a section's type, as `engine={kind: ray}` does.
+    """Yield the scenario keys at which an override chooses the `kind` or `name` of a section.
 
-    `get_type` returns the type annotation of a dotted key.
+    For example, the override `engine={kind: ray}` does this at `engine`. `get_type` returns the type annotation of a
+    dotted key.
     """
     annotation = get_type(dotted)
     allowed = get_allowed_values(annotation)

@@ -20,10 +20,11 @@ RoundSelector = Annotated[int, Ge(1)] | Literal["best"] | None
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """A testable claim that one strategy's metric is above, below or close to another strategy's metric or a number.
+    """A paper's claim that one strategy's metric is above, below or close to a baseline, which fedsim can test.
 
-    For each seed, let d be the value of the entry `of` minus the other value (multiplied by `times`). `above` claims
-    d > by, `below` claims d < -by, and `within` claims -by <= d <= by.
+    `of` names the strategy. The baseline is a fixed number, or another strategy's metric multiplied by the factor
+    `times`. `by` is the margin. For each seed, let d be the strategy's metric minus the baseline. `above` claims d >
+    by, `below` claims d < -by, and `within` claims -by <= d <= by.
     """
 
     says: Annotated[str, MinLen(1)]

@@ -67,9 +67,10 @@ def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
 
 
 def fingerprint_plugins_without_source(scenario: Scenario) -> ObjectFingerprints:
-    """Return the identity and a content hash of each plugin object that affects results but has no source file.
+    """Return the identity and a content hash of each plugin object that has no source file, to detect changes to it.
 
-    Metric sinks are excluded, because they do not affect results.
+    An example is a class defined in a notebook. Plugins that only log metrics are left out, because they do not affect
+    results.
     """
     # An id is never reused, because the plugin's config class keeps the object alive.
     return tuple(
@@ -90,7 +91,8 @@ def record_in_memory_plugins(run: str, scenario: Scenario) -> None:
 def run_used_same_plugin_objects(run: object, scenario: Scenario) -> bool:
     """Return whether an earlier run used the same, unchanged in-memory plugin objects as a scenario.
 
-    If the scenario has such objects, this is False for a run that another process started.
+    An example of such an object is a model class defined in a notebook. Objects can be compared only within one Python
+    process, so the result is False if the scenario has such objects and another process started the run.
     """
     current = fingerprint_plugins_without_source(scenario)
     return not current or (

@@ -259,7 +259,8 @@ def _get_type_at_dotted_key(tree: Node, folder: str, dotted: str) -> Any:
 def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
     """Return the type annotation of one option in a scenario section, or None if it is unknown.
 
-    If the option has several possible types, the type for input file paths is preferred.
+    An option's type can depend on the section's `kind`. If several types are possible, one that marks an input file
+    path is preferred, so that relative paths can be resolved.
     """
     candidates = _list_possible_option_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
     return next(filter(get_input_path_marker, candidates), candidates[0] if candidates else None)
@@ -268,8 +269,8 @@ def _find_option_type(annotation: Any, node: Node, name: str, folder: str) -> An
 def _list_possible_option_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
     """Return the possible type annotations of the option `name` in a scenario section.
 
-    The section's `kind` or `name` selects a config class, which gives the type. If that class lacks the option, the
-    types come from all config classes that the section allows.
+    The type usually comes from the config class that the section selects, as `{kind: ray}` selects `RayEngine`. If that
+    class lacks the option, the types come from all config classes that the section allows.
     """
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
     chosen = get_allowed_values(annotation).choose_config_class(tags, folder)
@@ -294,7 +295,7 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         location = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = ValidationContext()
-            node = _copy_with_source_location(
+            node = _copy_yaml_tree_with_location(
                 _python_value_to_yaml_node(
                     option[1], tuple(option[0].split(".")), report, *_get_key_type_and_extension_point(raw, option[0])
                 ),
@@ -315,7 +316,9 @@ def _parse_and_apply_overrides(raw: RawScenario, overrides: Overrides) -> RawSce
         if parsed.problems:
             problems.extend(build_error_at_location(location, dotted.strip(), p.message) for p in parsed.problems)
             continue
-        values.append((dotted.strip(), _copy_with_source_location(parsed.root or ScalarNode(None, location), location)))
+        values.append(
+            (dotted.strip(), _copy_yaml_tree_with_location(parsed.root or ScalarNode(None, location), location))
+        )
     raw = replace(raw, problems=tuple(problems))
     return apply_overrides(raw, drop_superseded_overrides(values)) if values else _normalize_key_spellings(raw)
 
@@ -374,14 +377,17 @@ MAX_OVERRIDE_LENGTH = 80
 """The maximum number of characters of a `--set` override that an error message quotes."""
 
 
-def _copy_with_source_location(node: Node, location: SourceLocation) -> Node:
+def _copy_yaml_tree_with_location(node: Node, location: SourceLocation) -> Node:
     if isinstance(node, MappingNode):
         return MappingNode(
-            {k: MappingEntry(location, _copy_with_source_location(e.node, location)) for k, e in node.entries.items()},
+            {
+                k: MappingEntry(location, _copy_yaml_tree_with_location(e.node, location))
+                for k, e in node.entries.items()
+            },
             location,
         )
     if isinstance(node, ListNode):
-        return ListNode(tuple(_copy_with_source_location(item, location) for item in node.items), location)
+        return ListNode(tuple(_copy_yaml_tree_with_location(item, location) for item in node.items), location)
     return ScalarNode(node.value, location)
 
 
@@ -462,7 +468,7 @@ def _python_value_to_yaml_node(
 ) -> Node:
     """Convert a scenario value given in Python to the node tree that the YAML parser would produce.
 
-    `extension_point` decides which Python objects count as plugins.
+    `extension_point` describes the plugins that the scenario key accepts, so that a user's plugin object is recognized.
     """
     location = SourceLocation(DICT_FILE_NAME)
     if type(value) in SCALAR_TYPES:

@@ -171,7 +171,8 @@ class Scenario:
     def personalization(self) -> PersonalMethod | None:
         """The personalization method of the run, or None if all clients use the global model.
 
-        If the model declares private parameters and `personal` is not set, the clients keep those and train as usual.
+        The method comes from the scenario's `personal:` section. Without that section, a model can still declare some
+        parameters private. Each client then keeps its own copy of those parameters and trains as usual.
         """
         if self.personal is None and self.model.private_tensor_patterns:
             return PersonalMethod(method="private parameters")
@@ -193,7 +194,7 @@ class Scenario:
 
     @property
     def buffered_server(self) -> BufferedServer | None:
-        """The `server:` section if the server is asynchronous, otherwise None."""
+        """The scenario's `server:` options if the server is asynchronous (buffers client updates), else None."""
         return self.server if isinstance(self.server, BufferedServer) else None
 
     @property
@@ -218,16 +219,18 @@ class Scenario:
     def count_nodes(self, num_clients: int) -> int:
         """Return the number of nodes (groups of clients): `engine.nodes` if given, else min(4, num_clients).
 
-        Flower's built-in strategies need one node per client. That is their default if only the data sets the number.
+        Flower's built-in strategies need one node per client. For them, the default is `num_clients` if the number of
+        clients is known only after the data is loaded.
         """
         if self.strategy.name == "stock" and self.num_clients is None:
             return self.engine.nodes or num_clients
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 
     def count_hosts(self, num_clients: int) -> int | Literal["auto"]:
-        """Return the number of worker processes: `engine.hosts` if given, else min(2, nodes).
+        """Return the number of worker processes that train the clients.
 
-        The result is 1 for engines other than `processes` and `ray`.
+        It is `engine.hosts` if that is set. The default is 2, or 1 if all clients are in one group (node). For engines
+        other than `processes` and `ray`, the result is 1.
         """
         if not isinstance(self.engine, RayEngine | MultiprocessEngine):
             return 1

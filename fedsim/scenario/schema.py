@@ -152,7 +152,7 @@ def _build_config_class_schema(
         schema = (
             {"const": key.default}
             if name == tag
-            else _build_key_schema(get_allowed_values(key.annotation), definitions, plugin_classes)
+            else _build_scenario_key_schema(get_allowed_values(key.annotation), definitions, plugin_classes)
         )
         properties[name] = _add_description_and_default(
             schema, texts.get(name), key, required=key.required or name == tag
@@ -189,7 +189,7 @@ def _add_description_and_default(schema: Schema, text: str | None, key: ConfigKe
     return {"allOf": [schema], **extra} if "$ref" in schema else {**schema, **extra}
 
 
-def _build_key_schema(
+def _build_scenario_key_schema(
     allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses = ()
 ) -> Schema:
     choices: list[Schema] = []
@@ -204,22 +204,22 @@ def _build_key_schema(
                 {"title": SHORTHAND_SCHEMA_TITLE, "type": "string", "examples": list(allowed.config_classes)}
             )
         if allowed.default_tag is not None:
-            choices.append(_build_default_config_class_schema(allowed, definitions, plugin_classes))
+            choices.append(_build_schema_for_omitted_kind(allowed, definitions, plugin_classes))
     if allowed.item_type is not None:
         items: Schema = {
             "type": "array",
-            "items": _build_key_schema(get_allowed_values(allowed.item_type), definitions, plugin_classes),
+            "items": _build_scenario_key_schema(get_allowed_values(allowed.item_type), definitions, plugin_classes),
         }
         shortest = get_length_limits(allowed.length_constraints)[0]
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf_type is not None:
-        leaf = json.loads(_dump_plain_value_schema(build_validator(allowed.leaf_type)))
+        leaf = json.loads(_scalar_or_list_schema_to_json(build_validator(allowed.leaf_type)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
 
 @lru_cache(maxsize=1024)
-def _dump_plain_value_schema(validator: TypeAdapter[Any]) -> str:
+def _scalar_or_list_schema_to_json(validator: TypeAdapter[Any]) -> str:
     """Return the JSON Schema of a plain scenario value, such as a number or a list of strings, as JSON text.
 
     The result is cached as text, so that each caller parses its own copy.
@@ -227,7 +227,7 @@ def _dump_plain_value_schema(validator: TypeAdapter[Any]) -> str:
     return json.dumps(validator.json_schema())
 
 
-def _build_default_config_class_schema(
+def _build_schema_for_omitted_kind(
     allowed: AllowedValues, definitions: dict[str, Schema], plugin_classes: PluginClasses
 ) -> Schema:
     """Return the JSON Schema for a section that omits its `kind` or `name`, and so uses the default config class."""

@@ -38,7 +38,7 @@ def to_mapping(scenario: Scenario) -> dict[str, Any]:
 
 
 # libyaml writes the same text several times faster, but PyYAML can be built without it.
-class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]  # The base is dynamic.
+class _ScenarioYamlDumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]  # The base is dynamic.
     """A YAML writer whose output means the same in YAML 1.1 and YAML 1.2."""
 
     def ignore_aliases(self, data: Any) -> bool:
@@ -62,9 +62,9 @@ def _represent_string(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
     return dumper.represent_scalar("tag:yaml.org,2002:str", str.__str__(value), style=style)
 
 
-_Dumper.add_representer(float, _represent_float)
-_Dumper.add_representer(str, _represent_string)
-_Dumper.add_multi_representer(str, _represent_string)
+_ScenarioYamlDumper.add_representer(float, _represent_float)
+_ScenarioYamlDumper.add_representer(str, _represent_string)
+_ScenarioYamlDumper.add_multi_representer(str, _represent_string)
 
 
 def dump(scenario: Scenario) -> str:
@@ -88,7 +88,7 @@ def dump(scenario: Scenario) -> str:
     'name: demo'
     """
     mapping = {key: value for key, value in serialize_config_value(scenario, preset=False).items() if value is not None}
-    return yaml.dump(mapping, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
+    return yaml.dump(mapping, Dumper=_ScenarioYamlDumper, sort_keys=False, allow_unicode=True, width=110)
 
 
 def slugify(name: str) -> str:

@@ -53,7 +53,7 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
     """
     values = {}
-    for path, value in _iterate_innermost_values(to_mapping(scenario)):
+    for path, value in _flatten_scenario_settings(to_mapping(scenario)):
         node = find_yaml_node_at_path(scenario.origin.tree, path) if scenario.origin is not None else None
         values[".".join(path)] = (
             ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
@@ -61,14 +61,17 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     return values
 
 
-def _iterate_innermost_values(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield (key path, value) for each innermost value. A list counts as one value unless it contains mappings."""
+def _flatten_scenario_settings(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Flatten a nested scenario mapping, and yield (key path, value) for each individual setting.
+
+    A list counts as one setting unless it contains mappings.
+    """
     if isinstance(value, Mapping) and (value or not path):
         for key, inner in value.items():
-            yield from _iterate_innermost_values(inner, (*path, key))
+            yield from _flatten_scenario_settings(inner, (*path, key))
     elif isinstance(value, list) and any(isinstance(item, Mapping) for item in value):
         for number, item in enumerate(value):
-            yield from _iterate_innermost_values(item, (*path, str(number)))
+            yield from _flatten_scenario_settings(item, (*path, str(number)))
     else:
         yield path, value
 

@@ -67,10 +67,10 @@ class ValidationContext:
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
     def to_key_path_in_user_file(self, path: KeyPath) -> KeyPath:
-        """Convert the key path of a validation error so that its `compare:` index matches the user's file.
+        """Correct the index of a `compare:` entry in the key path of a validation error, to match the user's file.
 
-        The indices can differ, because entries that override scenario keys are removed from `compare:` before
-        validation.
+        Some entries are removed from the `compare:` list and validated separately, which shifts the indices of the
+        others.
         """
         if path[:1] != ("compare",) or len(path) == 1 or not self.compare_indices:
             return path
@@ -123,13 +123,13 @@ def validate_yaml_node(
                 report.add_problem(
                     inner.location,
                     (*path, *subpath),
-                    message if subpath else _mention_mapping_form_in_error(message, allowed),
+                    message if subpath else _add_mapping_allowed_hint(message, allowed),
                 )
         return INVALID if errors else value
     report.add_problem(
         node.location,
         path,
-        f"must be {_describe_mapping_form(allowed, yaml_node_to_python_value(node))}, "
+        f"must be {_describe_expected_yaml_mapping(allowed, yaml_node_to_python_value(node))}, "
         f"got {format_value(yaml_node_to_python_value(node))}",
     )
     return INVALID
@@ -188,10 +188,11 @@ def validate_keys(
     complete: bool = True,
     others: Mapping[str, type] | None = None,
 ) -> tuple[dict[str, Any], bool]:
-    """Validate each key of a parsed YAML mapping. Return the values, and whether no key is unknown or missing.
+    """Validate each key of a scenario section. Return the values, and a flag that no key is unknown or missing.
 
-    An invalid value is returned as INVALID. Missing keys are reported only if the YAML text is `complete`. `others`
-    holds the alternative config classes by name, for hints about unknown keys.
+    An invalid value is returned as INVALID. Set `complete` to False if a syntax error cut the YAML text short; missing
+    keys are then not reported. `others` holds the config classes of the section's other kinds, so that an error can say
+    where an unknown key belongs.
     """
     unknown = [(name, entry.key_location) for name, entry in node.entries.items() if name not in known]
     for name, location in unknown[:MAX_UNKNOWN_KEYS]:
@@ -239,7 +240,7 @@ def describe_expected_value(annotation: Any) -> str:
     """Describe the values that a type annotation allows, for the error message about a missing key."""
     allowed = get_allowed_values(annotation)
     descriptions = [describe_type(allowed.leaf_type)] if allowed.leaf_type is not None else []
-    mapping_forms = [_describe_mapping_form(allowed)] if allowed.allows_config else []
+    mapping_forms = [_describe_expected_yaml_mapping(allowed)] if allowed.allows_config else []
     return f"give {join_with_or([*descriptions, *mapping_forms])}"
 
 
@@ -271,7 +272,7 @@ def _choose_config_class(
             *(allowed.extension_point.list_installed_names() if allowed.extension_point is not None else ()),
         ]
         hint = (
-            (_suggest_equivalent_builtin(given, allowed) or did_you_mean(given, names))
+            (_suggest_builtin_algorithm_name(given, allowed) or did_you_mean(given, names))
             if isinstance(given, str)
             else ""
         )
@@ -281,8 +282,8 @@ def _choose_config_class(
     return allowed.config_classes[given]
 
 
-def _suggest_equivalent_builtin(name: str, allowed: AllowedValues) -> str:
-    """Return a hint if a scenario names an unknown method that fedsim offers under another name, or else ""."""
+def _suggest_builtin_algorithm_name(name: str, allowed: AllowedValues) -> str:
+    """Return a hint if a scenario names an algorithm that fedsim offers under a different name, or else ""."""
     hints = (
         cls.suggest_usage(name) for cls in (allowed.config_classes or {}).values() if hasattr(cls, "suggest_usage")
     )
@@ -296,7 +297,7 @@ def _correct_misspelled_kind_or_name(node: MappingNode, allowed: AllowedValues) 
     if tag is None or not isinstance(given, str) or allowed.is_plugin_name(given):
         return None
     closest = find_closest_name(given, allowed.config_classes or ())
-    if closest is None or _suggest_equivalent_builtin(given, allowed):
+    if closest is None or _suggest_builtin_algorithm_name(given, allowed):
         return None
     return MappingNode(
         {**node.entries, str(allowed.tag_key): MappingEntry(tag.key_location, ScalarNode(closest, tag.node.location))},
@@ -350,14 +351,14 @@ def _validate_list(node: ListNode, allowed: AllowedValues, path: KeyPath, report
 
 
 def _is_yaml_mapping_required(node: Node, allowed: AllowedValues) -> bool:
-    """Return whether a scenario value must be a YAML mapping.
+    """Return whether validation must expect a YAML mapping for a scenario key, instead of a plain value.
 
-    This is the case for an optional section, such as `checkpoint:`, unless the user has set it to null.
+    For example, the optional section `checkpoint:` must be a mapping unless the user has set it to null.
     """
     return allowed.leaf_type is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
 
 
-def _mention_mapping_form_in_error(message: str, allowed: AllowedValues) -> str:
+def _add_mapping_allowed_hint(message: str, allowed: AllowedValues) -> str:
     """Add to a validation error message that the scenario key also accepts a YAML mapping, if it does.
 
     Without this, the message would list only the allowed plain values, such as numbers.
@@ -365,10 +366,10 @@ def _mention_mapping_form_in_error(message: str, allowed: AllowedValues) -> str:
     if not allowed.allows_config or ", got " not in message:
         return message
     start, end = message.split(", got ", 1)
-    return f"{start} or {_describe_mapping_form(allowed)}, got {end}"
+    return f"{start} or {_describe_expected_yaml_mapping(allowed)}, got {end}"
 
 
-def _describe_mapping_form(allowed: AllowedValues, got: Any = None) -> str:
+def _describe_expected_yaml_mapping(allowed: AllowedValues, got: Any = None) -> str:
     if allowed.config_classes is None:
         return "a list of mappings"
     if allowed.tag_key is None:
@@ -416,7 +417,7 @@ def validate_plain_value(value: Any, annotation: Any) -> tuple[Any, list[tuple[t
         for arm in get_union_members(annotation):
             arm_errors = _collect_validation_errors(text, arm)
             # Report the errors of the union member that validated deepest into the value.
-            if arm_errors and _get_error_nesting_depth(value, arm_errors) > _get_error_nesting_depth(
+            if arm_errors and _get_validation_error_depth(value, arm_errors) > _get_validation_error_depth(
                 value, errors if chosen is not annotation else []
             ):
                 errors, chosen = arm_errors, arm
@@ -444,10 +445,11 @@ def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]
     return []
 
 
-def _get_error_nesting_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return how deep inside a nested scenario value its outermost validation error lies.
+def _get_validation_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
+    """Return the nesting depth of the outermost validation error in a scenario value.
 
-    If a key allows several types, the user probably meant the type whose errors are nested most deeply.
+    If a key allows several types and none fits, fedsim reports the errors of the type with the greatest depth. That
+    type matched the most of the value, so the user probably meant it.
     """
     return min((len(_get_error_key_path(value, error["loc"])) for error in errors), default=0)
 

@@ -68,7 +68,7 @@ def parse_document(data: bytes, file: str, source: SourceKind = "file") -> Docum
         return reject(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *location)
     problems = [_report_forbidden_character(text, match, file) for match in list(_FORBIDDEN.finditer(text))[:20]]
     # Remove the forbidden characters, so that the parser can continue and find further errors.
-    return _TreeBuilder(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
+    return _YamlTreeBuilder(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
 
 
 def _get_line_and_column(data: bytes, offset: int) -> tuple[int, int]:
@@ -84,7 +84,7 @@ def _report_forbidden_character(text: str, match: re.Match[str], file: str) -> P
     )
 
 
-class _StopParsing(Exception):  # noqa: N818  (used for control flow, not as an error)
+class _StopYamlParsing(Exception):  # noqa: N818  (used for control flow, not as an error)
     """Raised inside the YAML parser to skip the rest of the text after a fatal error."""
 
 
@@ -103,7 +103,7 @@ class _UnfinishedListOrMapping:
     broken: bool = False
 
 
-class _TreeBuilder:
+class _YamlTreeBuilder:
     """Builds a tree with source locations from the events of a YAML parser, and collects errors."""
 
     def __init__(self, file: str, source: SourceKind, problems: list[Problem]) -> None:
@@ -122,7 +122,7 @@ class _TreeBuilder:
         except yaml.MarkedYAMLError as error:
             self._report_syntax_error(error)
             complete = False
-        except _StopParsing:
+        except _StopYamlParsing:
             complete = False
         if not complete and self.open:
             self.root = self._build_list_or_mapping_node(self.open[0])  # The part before the error is still validated.
@@ -132,12 +132,14 @@ class _TreeBuilder:
         documents = 0
         for event in events:
             if isinstance(event, yaml.ScalarEvent):
-                self._add_node(self._read_scalar(event), 1, event.anchor)
+                self._add_yaml_node_to_parent(self._read_scalar(event), 1, event.anchor)
             elif isinstance(event, yaml.CollectionStartEvent):
                 self._begin_list_or_mapping(event)
             elif isinstance(event, yaml.CollectionEndEvent):
                 collection = self.open.pop()
-                self._add_node(self._build_list_or_mapping_node(collection), collection.size, collection.anchor)
+                self._add_yaml_node_to_parent(
+                    self._build_list_or_mapping_node(collection), collection.size, collection.anchor
+                )
             elif isinstance(event, yaml.AliasEvent):
                 self._resolve_alias(event)
             elif isinstance(event, yaml.DocumentStartEvent):
@@ -158,7 +160,7 @@ class _TreeBuilder:
 
     def _abort_parsing(self, location: SourceLocation, message: str) -> None:
         self._report_problem(location, message)
-        raise _StopParsing
+        raise _StopYamlParsing
 
     def _format_current_key(self) -> str:
         """Return the dotted key of the YAML value that is being parsed."""
@@ -214,16 +216,16 @@ class _TreeBuilder:
                 f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
                 self._format_current_key(),
             )
-            self._add_node(ScalarNode(UnreadableValue(), location), 1, None)
+            self._add_yaml_node_to_parent(ScalarNode(UnreadableValue(), location), 1, None)
             return
         anchored = self.anchors[event.anchor]
         if anchored is None:
             self._report_problem(location, f"*{event.anchor} would contain itself", self._format_current_key())
-            self._add_node(ScalarNode(UnreadableValue(), location), 1, None)
+            self._add_yaml_node_to_parent(ScalarNode(UnreadableValue(), location), 1, None)
         else:
-            self._add_node(anchored[0], anchored[1], None)
+            self._add_yaml_node_to_parent(anchored[0], anchored[1], None)
 
-    def _add_node(self, node: Node, size: int, anchor: str | None) -> None:
+    def _add_yaml_node_to_parent(self, node: Node, size: int, anchor: str | None) -> None:
         self.count += 1
         if self.count > MAX_VALUES:
             self._abort_parsing(node.location, f"the file holds more than {MAX_VALUES:,} values")

@@ -123,7 +123,9 @@ def expand_shorthand_to_mapping(node: Node, allowed: AllowedValues) -> Node:
         target = node.value.target
         if type(target) not in (allowed.config_classes or {}).values():
             return node
-        field_values = {name: _to_builtin_recursively(value) for name, value in get_config_options(target).items()}
+        field_values = {
+            name: _to_builtin_types_recursively(value) for name, value in get_config_options(target).items()
+        }
         return python_value_to_yaml_node(
             field_values, node.location
         )  # A plugin's options can be dataclasses that the plugin defines.
@@ -134,10 +136,10 @@ def expand_shorthand_to_mapping(node: Node, allowed: AllowedValues) -> Node:
 def normalize_key_spelling(
     node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
 ) -> MappingNode:
-    """Replace alternative key spellings in a scenario section, such as `normalize`, with the standard ones.
+    """Replace alternative key spellings in a scenario section with the standard ones: `normalize` -> `normalise`.
 
-    `tags` supplies the section's `kind` or `name` if the section omits it. A key that is given in both spellings is
-    left unchanged, so that validation reports it.
+    The valid keys depend on the section's `kind` or `name`, which `tags` can supply. A key that is given in both
+    spellings is left unchanged, so that validation reports it.
     """
     if not ALIASES.keys() & node.entries.keys():
         return node
@@ -218,13 +220,16 @@ def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> 
 def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation, key: str) -> MappingNode:
     """Convert a user's plugin object to a scenario section, in the form of a parsed YAML mapping.
 
-    The mapping holds the plugin under `key`. If the object is a dataclass, its fields become the other keys.
+    The mapping stores the object under `key`, such as `name` or `kind`. If the object is a dataclass, each of its
+    fields is added as an option.
     """
     target = plugin.target
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):
         field_values = {
-            f.name: _to_builtin_recursively(getattr(target, f.name)) for f in fields(target) if f.init and f.name != key
+            f.name: _to_builtin_types_recursively(getattr(target, f.name))
+            for f in fields(target)
+            if f.init and f.name != key
         }
         nested_plugins = {
             name: ScalarNode(PythonObject(field_values[name]), location)
@@ -240,7 +245,7 @@ def plugin_object_to_yaml_mapping(plugin: PythonObject, location: SourceLocation
 
 
 def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the names of those options of a user's plugin whose values are plugins themselves."""
+    """Yield the names of a plugin's options that hold further plugins (user-defined classes or objects)."""
     try:
         allowed_by_field = {name: get_allowed_values(key.annotation) for name, key in get_config_keys(cls).items()}
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
@@ -271,12 +276,12 @@ def python_value_to_yaml_node(value: Any, location: SourceLocation) -> Node:
     return ScalarNode(value, location)
 
 
-def _to_builtin_recursively(value: Any) -> Any:
+def _to_builtin_types_recursively(value: Any) -> Any:
     """Convert NumPy values, paths and enums to built-in types, including those inside lists and mappings."""
     value = to_builtin_types(value)
     if isinstance(value, Mapping):
-        return {name: _to_builtin_recursively(inner) for name, inner in value.items()}
-    return [*map(_to_builtin_recursively, value)] if isinstance(value, list | tuple) else value
+        return {name: _to_builtin_types_recursively(inner) for name, inner in value.items()}
+    return [*map(_to_builtin_types_recursively, value)] if isinstance(value, list | tuple) else value
 
 
 def to_builtin_types(value: Any) -> Any:

@@ -27,7 +27,7 @@ class TrainingJob(NamedTuple):
     version : the number of server steps that had been taken when the client received the model.
     repeat : the number of earlier jobs of this client from the same version. Each repeat gets its own random numbers.
     start_s, end_s : the simulated times at which the job starts, and at which it arrives or is abandoned.
-    loss : why the update never arrives, or "" if it does.
+    loss : the reason why the update never reaches the server, or "" if it arrives. This is not a training loss.
     """
 
     number: int
@@ -41,15 +41,15 @@ class TrainingJob(NamedTuple):
 
 @dataclass(frozen=True)
 class ServerStep:
-    """One step of an asynchronous server, with the training jobs that started and ended since the previous step.
+    """One aggregation step of an asynchronous server, with the client training jobs since the previous step.
 
     Attributes
     ----------
-    number : the number of the step, from 1. It turns version `number - 1` into version `number`.
-    time_s : the simulated time of the step.
-    dispatched : the jobs that start from version `number - 1`.
-    arrived : the jobs in the buffer, in the order of their arrival.
-    dropped : the jobs that ended without entering the buffer: those with a `loss`, and those that were too stale.
+    number : the number of the step; the first is 1. Step k turns version k - 1 of the global model into version k.
+    time_s : the simulated time of the step, in seconds.
+    dispatched : the jobs that start training from version k - 1 of the global model.
+    arrived : the jobs whose updates this step aggregates, in the order of their arrival.
+    dropped : the jobs that ended but are not aggregated, because their updates never arrived or were too stale.
     """
 
     number: int
@@ -74,7 +74,10 @@ class ServerStep:
 
 
 class ArrivalSchedule(Protocol):
-    """The sequence of steps of an asynchronous server, which is independent of the model and the number of rounds."""
+    """Which client updates arrive at an asynchronous server in each of its aggregation steps, and when.
+
+    The schedule does not depend on the model's parameters or on the number of rounds.
+    """
 
     @property
     def num_clients(self) -> int:

@@ -84,7 +84,10 @@ def read_arrival_schedule(path: Path, num_clients: int) -> RecordedSchedule:
 
 
 def _build_server_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple[ServerStep, ...]:
-    """Rebuild the server steps from the arrays of a schedule file. Raise ValueError if the arrays are inconsistent."""
+    """Rebuild an asynchronous server's aggregation steps from the arrays in a saved schedule file.
+
+    Raise ValueError if the arrays are inconsistent.
+    """
     for name in (*COLUMNS, "step_s"):
         column = arrays[name]
         if column.ndim != 1 or column.dtype.kind != ("f" if name in TIME_COLUMNS else "i") or not (column >= 0).all():

@@ -69,7 +69,7 @@ class BufferedServer:
             and self.refill == "step"
             and (self.buffer or 1) > (self.concurrency or float("inf"))
         ):
-            yield "buffer", self._explain_small_concurrency(self.concurrency or 0)
+            yield "buffer", self._explain_concurrency_below_buffer_size(self.concurrency or 0)
         for step, pairs in enumerate(self.arrivals or ()):
             for index, (client, version) in enumerate(pairs):
                 if version > step:
@@ -92,7 +92,7 @@ class BufferedServer:
             and self.concurrency is None
             and (self.buffer or 1) > num_clients
         ):
-            yield "buffer", self._explain_small_concurrency(num_clients)
+            yield "buffer", self._explain_concurrency_below_buffer_size(num_clients)
         for step, pairs in enumerate(self.arrivals or ()):
             for index, (client, _) in enumerate(pairs):
                 if client >= num_clients:
@@ -104,7 +104,7 @@ class BufferedServer:
             except ScenarioError as error:
                 yield "file", str(error)
 
-    def _explain_small_concurrency(self, concurrency: int) -> str:
+    def _explain_concurrency_below_buffer_size(self, concurrency: int) -> str:
         return (
             f"a buffer of {self.buffer} can never fill, because only {concurrency} clients train between two steps; "
             "use a smaller buffer, a larger concurrency or `refill: arrival`"

@@ -44,7 +44,10 @@ def write_arrival_plots(
 
 
 def draw_job_timeline(axes: Axes, stats: ArrivalStatistics) -> None:
-    """Draw the first training jobs as bars on a time axis, colored by staleness, with the fastest clients on top."""
+    """Plot the first client training jobs of an asynchronous run as bars on a time axis.
+
+    The color shows the staleness of each job's update. The fastest clients are on top.
+    """
     from matplotlib.cm import ScalarMappable
     from matplotlib.colors import PowerNorm
     from matplotlib.ticker import MaxNLocator
@@ -111,7 +114,11 @@ def draw_staleness(axes: Axes, histogram: Ids) -> None:
 
 
 def draw_client_weights(axes: Axes, stats: ArrivalStatistics, target: Vector, effective: Vector | None) -> None:
-    """Plot each client's share of updates and aggregation weight, relative to its target weight, against its speed."""
+    """Plot how much fast and slow clients influence the global model in an asynchronous run.
+
+    The x-axis is each client's seconds per update. The y-axis shows its share of the updates and its aggregation
+    weight, both relative to its weight in the training objective.
+    """
     seen = np.flatnonzero((stats.arrivals > 0) & (target > 0))
     seen = seen[:: -(-len(seen) // MAX_SCATTER_POINTS) or 1]
     seconds, size = stats.busy_s[seen] / stats.arrivals[seen], 30 if len(seen) <= 200 else 6

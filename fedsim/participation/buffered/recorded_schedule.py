@@ -13,7 +13,10 @@ from fedsim.participation.buffered.arrival_schedule import ServerStep, TrainingJ
 
 @dataclass(frozen=True, eq=False)
 class RecordedSchedule:
-    """A fixed list of asynchronous server steps, with the scenario key that supplied it (for error messages)."""
+    """A fixed list of the aggregation steps of an asynchronous server, which is replayed instead of simulated.
+
+    `scenario_key` names the setting that supplied the list, for error messages.
+    """
 
     num_clients: int
     recorded_steps: tuple[ServerStep, ...]
@@ -51,7 +54,8 @@ def build_schedule_from_arrival_list(
 ) -> RecordedSchedule:
     """Build an asynchronous server's schedule from the (client, model version) pairs in `server.arrivals`.
 
-    A client starts training when its model version is created. The server steps as soon as all its clients are done.
+    A pair says that the client trains from that version of the global model, starting as soon as the version exists.
+    The server takes each step as soon as all clients listed for that step are done.
 
     Parameters
     ----------

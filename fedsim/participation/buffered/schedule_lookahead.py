@@ -15,10 +15,10 @@ from fedsim.participation.buffered.recorded_schedule import RecordedSchedule
 
 
 class UpcomingCohortSampler:
-    """Provides example cohorts of an asynchronous server by looking ahead at the next few steps of its schedule.
+    """Provides sample cohorts of an asynchronous server by looking ahead at the next steps of its schedule.
 
-    Each cohort consists of the clients whose updates one step aggregates. A finite schedule restarts from its first
-    step when it ends.
+    The schedule lists which clients' updates the server aggregates in each step, and these clients form one cohort. A
+    finite schedule restarts from its first step when it ends.
     """
 
     def __init__(self, schedule: ArrivalSchedule, count: int) -> None:
@@ -35,7 +35,8 @@ class UpcomingCohortSampler:
     def sample(self, step: int) -> list[Cohort]:
         """Return the cohorts that an asynchronous server aggregates in `count` consecutive steps, starting at `step`.
 
-        All of them are labeled with the round number `step`, so that they serve as samples of that round's cohort.
+        The cohorts stand in for random samples of the cohort at `step`, so all of them carry `step` as their round
+        number.
         """
         last = step + self._count - 1
         if self._num_steps_read > last:
@@ -65,7 +66,11 @@ class ArrivalSummary:
 
 
 def summarize_arrivals(schedule: ArrivalSchedule, steps: int, max_staleness: int | None) -> ArrivalSummary:
-    """Return the buffer sizes, peak resource needs and duration of the first `steps` asynchronous server steps."""
+    """Summarize the first `steps` aggregation steps of an asynchronous server.
+
+    The summary holds the number of updates per step, the peak numbers of model versions and training jobs in use, and
+    the simulated duration.
+    """
     cursor, sizes, versions, jobs = ScheduleCursor(schedule, max_staleness), [], 1, 0
     for number in range(1, steps + 1):
         versions = max(versions, len(cursor.model_versions_in_training) + 1)  # Add one for the current model.

@@ -65,10 +65,10 @@ class SimulatedSchedule:
 
         Raise ScenarioError if the server's buffer of client updates can never fill.
         """
-        return _ArrivalSimulation(self).run()
+        return _AsyncServerSimulation(self).run()
 
 
-class _IdleClients:
+class _IdleClientPool:
     """The pool of clients that are available and not training. Removing or adding a client takes constant time."""
 
     def __init__(self, process: ParticipationProcess) -> None:
@@ -110,13 +110,13 @@ class _IdleClients:
             self.size += 1
 
 
-class _ArrivalSimulation:
+class _AsyncServerSimulation:
     """A discrete-event simulation of clients that train concurrently and send updates to an asynchronous server."""
 
     def __init__(self, schedule: SimulatedSchedule) -> None:
         self._schedule, self._server = schedule, schedule.server
-        self._idle = _IdleClients(schedule.process)
-        self._draws = _draw_job_randomness(schedule.clock, schedule.faults)
+        self._idle = _IdleClientPool(schedule.process)
+        self._draws = _draw_training_job_random_values(schedule.clock, schedule.faults)
         self._running: list[tuple[float, int, TrainingJob]] = []
         self._free_slots = self._server.concurrency or schedule.num_clients
         self._now = 0.0
@@ -127,7 +127,7 @@ class _ArrivalSimulation:
         self._max_failures = MAX_EVENTS_WITHOUT_UPDATE + self._free_slots
 
     def run(self) -> Iterator[ServerStep]:
-        """Simulate client arrivals and yield a server step whenever the buffer is full."""
+        """Simulate client updates arriving at an asynchronous server, and yield a step when its buffer fills."""
         size, limit = self._server.buffer or 1, self._server.max_staleness
         while True:
             arrived: list[TrainingJob] = []
@@ -136,15 +136,15 @@ class _ArrivalSimulation:
                 job = self._advance_to_next_job_end(len(arrived))
                 if job.loss or (limit is not None and self._version - job.version > limit):
                     dropped.append(job)
-                    self._release_client_and_slot(job)
-                    self._count_failure_to_fill_buffer(job.loss or "stale", len(arrived))
+                    self._mark_client_idle_after_job(job)
+                    self._count_failed_attempt_to_fill_buffer(job.loss or "stale", len(arrived))
                 else:
                     arrived.append(job)
                     self._failures.clear()
                     if self._server.refill == "arrival":
-                        self._release_client_and_slot(job)
+                        self._mark_client_idle_after_job(job)
             for job in arrived if self._server.refill == "step" else ():
-                self._release_client_and_slot(job)
+                self._mark_client_idle_after_job(job)
             self._version += 1
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
             self._dispatched, self._repeats = [], Counter()
@@ -165,7 +165,7 @@ class _ArrivalSimulation:
                 self._now, _, job = heappop(self._running)
                 return job
             if not self._running:
-                self._count_failure_to_fill_buffer("unavailable", buffered)
+                self._count_failed_attempt_to_fill_buffer("unavailable", buffered)
             self._now = max(self._now, next_round_s)
             idle.advance_to_round(idle.round + 1)
 
@@ -181,11 +181,11 @@ class _ArrivalSimulation:
         self._dispatched.append(job)
         heappush(self._running, (job.end_s, client, job))
 
-    def _release_client_and_slot(self, job: TrainingJob) -> None:
+    def _mark_client_idle_after_job(self, job: TrainingJob) -> None:
         self._idle.release(job.client)
         self._free_slots += 1
 
-    def _count_failure_to_fill_buffer(self, cause: str, buffered: int) -> None:
+    def _count_failed_attempt_to_fill_buffer(self, cause: str, buffered: int) -> None:
         """Count one failure to fill the asynchronous server's buffer: a dropped update, or no available client.
 
         Raise ScenarioError after too many failures in a row, so that the simulation cannot loop forever.
@@ -204,10 +204,13 @@ class _ArrivalSimulation:
         raise ScenarioError(f"server.buffer: the buffer can never fill: {state}, and then {reason}")
 
 
-def _draw_job_randomness(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, DropReason]]:
-    """Yield the random draws of each asynchronous training job.
+def _draw_training_job_random_values(
+    clock: VirtualClock, faults: Faults | None
+) -> Iterator[tuple[int, float, float, DropReason]]:
+    """Yield the random draws for each client training job of an asynchronous server.
 
-    Each item is (job number, uniform number that picks the client, factor on the job's duration, injected fault).
+    Each item holds the job's number, a uniform random number that picks the client, a random factor that multiplies the
+    job's duration, and the injected fault.
     """
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)

@@ -27,7 +27,7 @@ class BufferedParticipationSimulator(ParticipationSimulator):
 
     @cached_property
     def cursor(self) -> ScheduleCursor:
-        """The cursor that tracks the current server step and the clients that are still training."""
+        """The current position in an asynchronous server's schedule, including the clients that are still training."""
         return ScheduleCursor(self.schedule, self.max_staleness)
 
     def compute_round_attendance(self, round: int) -> RoundAttendance:
@@ -40,9 +40,12 @@ class BufferedParticipationSimulator(ParticipationSimulator):
         return RoundAttendance(round, np.sort(list_client_ids_of_jobs(step.dispatched)), arrivals, self.model_bytes)
 
     def compute_running_hash(self, rounds: int) -> ScheduleHash:
-        """Return a running hash of the client arrivals in the first `rounds` server steps."""
+        """Hash which client updates arrive in the first `rounds` steps of an asynchronous server.
+
+        More steps can be added to the returned hash, for example when a run resumes.
+        """
         return hash_arrival_schedule(self.schedule, rounds)
 
     def add_round_to_schedule_hash(self, running: ScheduleHash, attendance: RoundAttendance) -> None:
-        """Add the client arrivals of one server step to the running hash of the schedule."""
+        """Add the client arrivals of one asynchronous server step to the hash of the participation schedule."""
         add_server_step_to_schedule_hash(running, self.cursor.move_to_server_step(attendance.round))

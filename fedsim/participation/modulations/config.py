@@ -120,7 +120,8 @@ class TimeVaryingProcess:
     def period(self) -> int | None:
         """The number of rounds after which the time-varying participation probabilities repeat, or None if unknown.
 
-        It is the common period of the wrapped participation process and the pattern that is applied to it.
+        It is the common period of the underlying participation process and of the pattern, such as a sine wave, that
+        scales its probabilities.
         """
         return periodicity.compute_common_period([periodicity.get_period(self.inner), self.modulation.period])
 
@@ -137,10 +138,11 @@ class TimeVaryingProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """Each client's participation probability averaged over all rounds, or None if it is unknown.
+        """Each client's time-varying participation probability, averaged over all rounds, or None if it is unknown.
 
-        If the wrapped process is periodic too, the mean is computed round by round, because the two can be correlated.
-        The result is None if that would take too long, or if the probabilities of single rounds are unknown.
+        A periodic pattern, such as a sine wave, scales the probabilities of an underlying participation process. If
+        that process is periodic too, the two can be correlated, so the average is computed round by round. The result
+        is None if that would take too long, or if the probabilities of single rounds are unknown.
         """
         if self._unmodulated_probabilities is None:
             return None

@@ -46,9 +46,9 @@ class Interleaved(Modulation):
         return True
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
-        """Return each client's participation probability, averaged over one period of the sine wave.
+        """Return each client's time-varying participation probability, averaged over one period of its sine wave.
 
-        Rounds in which the probability falls below `cutoff` count as 0.
+        In rounds in which a client's probability is below the threshold `cutoff`, the probability counts as 0.
         """
         total = np.zeros(len(probabilities))
         for t in range(1, self.period + 1):

@@ -16,11 +16,11 @@ from fedsim.participation.modulations.config import Modulation
 class Sine(Modulation):
     """Each client's participation probability p_i varies over the rounds like a sine wave.
 
-    In round t, counted from 1, it is p_i(t) = p_i (amplitude sin(2 pi t / period) + 1 - amplitude).
+    In round t = 1, 2, ..., the probability is p_i(t) = p_i (amplitude sin(2 pi t / period) + 1 - amplitude). It varies
+    between p_i and p_i (1 - 2 amplitude), and its mean over a period is p_i (1 - amplitude).
 
-    Xiang et al., "Efficient federated learning against heterogeneous and non-stationary client unavailability",
-    NeurIPS 2024 (FedAWE), section 7, where t counts from 0. It swings between p_i and p_i (1 - 2 amplitude), and its
-    mean over a period is p_i (1 - amplitude).
+    This pattern is from Xiang et al., "Efficient federated learning against heterogeneous and non-stationary client
+    unavailability", NeurIPS 2024 (FedAWE), section 7. The paper counts rounds from 0.
 
     >>> [round(Sine(period=4, amplitude=0.25).compute_probability_multiplier(t), 12) for t in (1, 2, 3, 4)]
     [1.0, 0.75, 0.5, 0.75]
@@ -36,5 +36,8 @@ class Sine(Modulation):
         return 1.0 - self.amplitude * (1.0 - sin(2 * pi * (round % self.period) / self.period))
 
     def compute_mean_probabilities(self, probabilities: Vector) -> Vector:
-        """Return each client's participation probability averaged over a period: (1 - amplitude) times its peak."""
+        """Return each client's sinusoidal participation probability, averaged over one period of the sine wave.
+
+        The average is (1 - amplitude) times the client's peak probability.
+        """
         return probabilities * (1.0 - self.amplitude)

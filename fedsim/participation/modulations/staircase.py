@@ -14,9 +14,8 @@ from fedsim.participation.modulations.config import Modulation
 class Staircase(Modulation):
     """Participation probabilities are unchanged in the first half of each period, and lower in the second half.
 
-    If the period is odd, its middle round belongs to the first half.
-
-    Xiang et al. (FedAWE), NeurIPS 2024, section 7; in their code the period is 20 and low 0.4.
+    In the second half, they are multiplied by `low`. If the period is odd, its middle round belongs to the first half.
+    This pattern is from Xiang et al. (FedAWE), NeurIPS 2024, section 7. Their code uses period 20 and low 0.4.
 
     >>> [Staircase(period=4, low=0.5).compute_probability_multiplier(t) for t in (1, 2, 3, 4, 5)]
     [1.0, 1.0, 0.5, 0.5, 1.0]
@@ -27,5 +26,8 @@ class Staircase(Modulation):
     """The factor that multiplies the participation probabilities in the second half of each period."""
 
     def compute_probability_multiplier(self, round: int) -> float:
-        """Return the factor for the participation probabilities: 1 in the first half of a period, and then `low`."""
+        """Return the factor that multiplies the clients' participation probabilities in a round.
+
+        The factor is 1 in the first half of each period, and the option `low` in the second half.
+        """
         return 1.0 if 2 * ((round - 1) % self.period) < self.period else self.low

@@ -46,8 +46,9 @@ class IntersectionProcess:
     def probabilities(self) -> Vector | None:
         """Each client's probability of being selected by every participation process in `all_of`, or None if unknown.
 
-        It is usually the product of the probabilities. If the processes have periods that are not coprime, the rounds
-        in which they overlap are counted instead. The result is None if counting would take too long.
+        This is usually the product of the client's probabilities in those processes. Periodic processes whose periods
+        share a factor can be correlated, so the probability is then averaged round by round over their common period.
+        The result is None if that would take too long.
         """
         if periodicity.are_periodic_patterns_uncorrelated([periodicity.get_period(part) for part in self.parts]):
             return _multiply_known_probabilities([part.probabilities for part in self.parts])
@@ -69,10 +70,10 @@ def _multiply_known_probabilities(shares: list[Vector | None]) -> Vector | None:
 
 @dataclass(frozen=True, kw_only=True)
 class AllOf(Participation):
-    """A client takes part in a round only if each of several independent processes includes it.
+    """A client takes part in a round only if each of several independent participation processes selects it.
 
-    A client's participation probability is the product of its probabilities in these processes. If several of them are
-    periodic, such as `cyclic` or modulated processes, it is counted over their common period.
+    A client's participation probability is the product of its probabilities in these processes. If several processes
+    are periodic, such as `cyclic`, the product is averaged over their common period.
     """
 
     kind: Literal["all_of"] = "all_of"

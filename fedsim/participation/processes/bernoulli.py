@@ -22,7 +22,7 @@ from fedsim.participation.distributions import (
 class BernoulliProcess:
     """Samples each client independently in each round, with the client's own participation probability.
 
-    With the same seed, a client with a higher probability takes part in the same rounds and in some more.
+    For a fixed seed, raising a client's probability only adds rounds in which that client takes part.
     """
 
     seed: int
@@ -36,9 +36,10 @@ class BernoulliProcess:
 
     @cached_property
     def sampling_thresholds(self) -> BernoulliThresholds:
-        """The participation probabilities as thresholds: a client takes part if its random number is below its own.
+        """The clients' participation probabilities, converted to thresholds for the raw output of the random generator.
 
-        Comparing raw random numbers with thresholds is faster than converting them to floats.
+        A client takes part in a round if its random number is below its threshold. This is faster than converting the
+        random numbers to floats.
         """
         return BernoulliThresholds.from_probabilities(self.probabilities)
 

@@ -21,11 +21,13 @@ from fedsim.participation.distributions import (
 class MarkovProcess:
     """Simulates each client's availability as a two-state Markov chain. Rounds can be requested in any order.
 
-    Let A be the probability of returning and D that of leaving. One uniform number u per round and client decides both
-    transitions: an absent client returns if u < A, and a present client stays if u < 1 - D. After about
-    log(clients) / (A + D) rounds, the state no longer depends on the starting state. A round is therefore computed by
-    going back until that happens, or to the last requested round, or to round 1. In order, each round costs one step.
-    This is coupling from the past (Propp and Wilson 1996).
+    Let A be the probability that an absent client returns, and D the probability that a present client leaves. Each
+    client draws one uniform number u per round. An absent client returns if u < A, and a present client stays if u < 1
+    - D.
+
+    After about log(clients) / (A + D) rounds, a client's state no longer depends on its starting state. To compute any
+    round, it is therefore enough to go back that far, or to the last requested round, or to round 1. This is coupling
+    from the past (Propp and Wilson 1996). Consecutive rounds cost one transition each.
     """
 
     def __init__(self, seed: int, probabilities: Vector, p_return: Vector, p_leave: Vector) -> None:
@@ -62,9 +64,10 @@ class MarkovProcess:
         return np.flatnonzero(state).astype(np.int64)
 
     def _compute_next_availability(self, round: int) -> tuple[Mask, Mask]:
-        """Return whether each client is available in a round, for both possible states of its Markov chain before it.
+        """Return two masks of the clients that are available in a round, under two-state Markov availability.
 
-        The first result applies if the client was absent in the previous round, and the second if it was present.
+        The first mask assumes that each client was absent in the previous round. The second assumes that each was
+        present.
         """
         numbers = draw_uniform_per_client(self.seed, "participation.markov", round, self.num_clients)
         return numbers.is_below_probability(self._return), numbers.is_below_probability(self._stay)
@@ -88,7 +91,7 @@ class Markov(ParticipationWithProbabilities):
     """The probability that an unavailable client becomes available in the next round."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> MarkovProcess:
-        """Build the process that simulates one Markov chain of availability per client."""
+        """Build the participation process in which each client's availability follows its own Markov chain."""
         self.raise_if_invalid(world)
         probabilities = resolve_probabilities(self.probabilities, world)
         p_return, p_leave = self.compute_transition_probabilities(probabilities)

@@ -100,7 +100,7 @@ class Schedule(Participation):
         return "every listed cohort is empty" if empty else None
 
     def _read_schedule_file(self, world: EnvironmentInfo) -> tuple[SavedSchedule | None, str | None]:
-        """Read the schedule file. Return (schedule, None) on success, and (None, error message) otherwise."""
+        """Read the file that lists each round's participants. Return (schedule, None), or (None, error message)."""
         path = resolve_path(str(self.file), world.folder)
         try:
             saved = read_schedule(path)

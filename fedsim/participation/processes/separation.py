@@ -30,8 +30,8 @@ FULL_PARTICIPATION = Full()
 class MinSeparationProcess:
     """Samples `size` available clients per round, with at least `rounds` rounds between a client's participations.
 
-    The process stores the last round in which each client took part. Requesting rounds in order is fast. An earlier
-    round is recomputed from round 1.
+    The process stores the last round in which each client took part, so requesting rounds in increasing order is fast.
+    Requesting an earlier round repeats the simulation from round 1.
     """
 
     seed: int
@@ -74,8 +74,8 @@ class MinSeparationProcess:
     def period(self) -> int | None:
         """The number of rounds after which the clients' participation probabilities repeat, or None if it is unknown.
 
-        If every client takes part again as soon as the minimum gap (`rounds`) allows, the period equals that gap. It is
-        1 if the probabilities are the same in every round.
+        Clients must wait `rounds` rounds between participations. If every client takes part again right after that
+        wait, the period is `rounds`. The period is 1 if the probabilities are the same in every round.
         """
         if isinstance(self.inner, FullParticipationProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
@@ -85,8 +85,9 @@ class MinSeparationProcess:
     def expected(self, round: int) -> Vector | None:
         """Return each client's participation probability in one round, or None if it is unknown.
 
-        It is usually the long-run probability. If every client takes part again as soon as the minimum gap (`rounds`)
-        allows, the cohorts are fixed, and it is 0 or 1.
+        This is usually the client's long-run participation rate. An exception is the case in which every client takes
+        part again as soon as its mandatory waiting time ends. The cohorts are then fixed, so each probability is 0 or
+        1.
         """
         if self.period == 1:
             return self.probabilities
@@ -96,11 +97,11 @@ class MinSeparationProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The long-run fraction of rounds in which each client takes part.
+        """Each client's long-run participation rate, if clients must wait `rounds` rounds between participations.
 
-        If all clients are available, it is exactly min(size / N, 1 / rounds). Otherwise it is estimated from
-        ESTIMATION_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never
-        took part in that simulation.
+        If all N clients are available and `size` are sampled per round, the rate is exactly min(size / N, 1 / rounds).
+        Otherwise, it is estimated by simulating ESTIMATION_ROUNDS rounds with another seed, after a burn-in of `rounds`
+        rounds. The result is None if some client never took part in that simulation.
         """
         if isinstance(self.inner, FullParticipationProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
@@ -113,12 +114,14 @@ class MinSeparationProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Separation(Participation):
-    """Up to `size` clients per round, sampled from those that last took part at least `rounds` rounds ago.
+    """Sample up to `size` clients per round from those that last took part at least `rounds` rounds ago.
 
-    Any two participations t < t' of a client satisfy t' - t >= rounds. This is the participation schema of
-    Choquette-Choo et al., "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS
-    2023. If all clients are available, each takes part in min(size / N, 1 / rounds) of the rounds. With another process
-    in `of`, the shares are estimated by simulation; `fedsim participation` lists them.
+    If a client takes part in rounds t < t', then t' - t >= rounds. This is the participation schema of Choquette-Choo
+    et al., "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS 2023.
+
+    If all N clients are always available, each has the participation rate min(size / N, 1 / rounds). The option `of`
+    can name another participation process that limits availability. The rates are then estimated by simulation, and
+    `fedsim participation` lists them.
     """
 
     kind: Literal["separation"] = "separation"
@@ -144,7 +147,7 @@ class Separation(Participation):
         )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if the process that decides which clients are available (`of`) is invalid."""
+        """Yield (key, error message) if the nested participation process for client availability is invalid."""
         yield from prefix_error_keys("of", self.of.find_problems())
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:

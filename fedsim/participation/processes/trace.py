@@ -24,8 +24,11 @@ class TraceProcess:
     """Replays recorded time windows of client availability, sampled at the start of each round.
 
     Round r starts at the time t = offset_s + (r - 1) round_s. A client is available if t lies in one of its windows
-    [start, end). Client `clients[k]` has the windows window_offsets[k] to window_offsets[k + 1] - 1, which are sorted
-    and disjoint. With `cycle`, t wraps around to `begin_s` after `length_s`, which is one number or one per client.
+    [start, end). If `cycle` is set, the trace restarts at the time `begin_s` after `length_s` seconds. `length_s` is
+    one number, or one per client.
+
+    The windows of all clients are stored together. Those of client `clients[k]` have the indices window_offsets[k] to
+    window_offsets[k + 1] - 1, and are sorted and disjoint.
     """
 
     num_clients: int
@@ -184,10 +187,10 @@ def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> tupl
 
 
 def _running_max_per_group(group: Ids, values: Vector) -> Vector:
-    """Return the cumulative maximum of `values`, restarting at each group, to merge a client's availability windows.
+    """Return the cumulative maximum of `values`, computed separately for each group. The group IDs must be sorted.
 
-    The group IDs must be sorted. Each group gets an offset, which is added to the ranks of the values instead of the
-    values, so that no precision is lost.
+    It is used to merge each client's overlapping availability windows. The computation works on the integer ranks of
+    the values, so that no floating-point precision is lost.
     """
     sorted_values, rank = np.unique(values, return_inverse=True)
     lifted = np.maximum.accumulate(group * len(sorted_values) + rank)

@@ -20,8 +20,8 @@ from fedsim.participation.config import Participation
 class UniformProcess:
     """Samples `size` clients per round, uniformly and without replacement.
 
-    Each client gets a seeded random number, and the smallest numbers are selected. With the same seed, a larger size
-    therefore selects the same clients and more.
+    Each client gets a seeded random number, and the clients with the smallest numbers are selected. For a fixed seed,
+    raising `size` therefore only adds clients to a round.
     """
 
     seed: int

@@ -45,7 +45,10 @@ MIN_VISIT_FREQUENCY = np.finfo(np.float64).tiny
 
 
 class RandomWalkTransitions:
-    """The transition probabilities of a random walk on a graph that avoids often visited clients."""
+    """The transition probabilities of a self-repellent random walk over a graph of clients.
+
+    The walk selects the client that trains next, and prefers neighbors that it has rarely visited.
+    """
 
     def __init__(self, graph: Graph, alpha: float) -> None:
         degrees = graph.in_degrees
@@ -64,9 +67,10 @@ class RandomWalkTransitions:
         self._alpha = alpha
 
     def compute_move_probabilities(self, x: Vector, positions: npt.NDArray[np.int64]) -> Vector:
-        """Return the probabilities that a random walk moves from each of `positions` to each of its neighbors.
+        """Return the probabilities that a random walk moves from its current client to each neighboring client.
 
-        `x` holds the visit frequencies, with shape (..., clients). The result has shape (..., neighbors).
+        `positions` holds the current client of each walk. `x` holds how frequently each client has been visited, with
+        shape (..., clients). The result has shape (..., neighbors).
         """
         neighbors = self.neighbors[positions]
         logs = self._logs[positions] - self._alpha * np.log(
@@ -89,9 +93,10 @@ class RandomWalkTransitions:
 
 
 class RandomWalkProcess:
-    """A participation process in which tokens walk over a graph of clients, and the clients with a token train.
+    """A participation process in which random walks move over a graph of clients, and the visited clients train.
 
-    A round is computed from the nearest earlier round whose state is cached.
+    Each walk moves one step per round. To compute a round, the simulation continues from the nearest earlier cached
+    round.
     """
 
     probabilities: None = None
@@ -115,9 +120,10 @@ class RandomWalkProcess:
         return np.unique(self.get_visits_and_positions(round)[1])
 
     def get_visits_and_positions(self, round: int) -> tuple[Vector, Ids]:
-        """Return how often the random walks have visited each client after a round, and the clients where they are.
+        """Return the state of the random walks that select the participants, after a given round.
 
-        The visits are given as frequencies. Round 0 gives the initial state.
+        The state consists of each client's share of all visits so far, and the current client of each walk. Round 0
+        gives the initial state.
         """
         block = min(max(0, round - 1) // STEPS_PER_BLOCK, len(self._starts) - 1)
         cached_round, (x, positions) = block * STEPS_PER_BLOCK, self._starts[block]
@@ -147,12 +153,14 @@ class RandomWalkProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Walk(Participation):
-    """One client trains per round, chosen by a random walk on a graph that avoids often visited clients (SA-SRRW).
+    """A random walk over a graph of clients selects one client per round, and avoids often visited clients (SA-SRRW).
 
-    A token moves from client to client, and the client that holds it is the round's only participant. With
-    `strategy: {name: fedavg, normalise: participants}` and a `client.schedule` of kind `power`, this is the algorithm
-    of Hu, Doshi and Eun (ICLR 2024). alpha = 0 gives the plain Metropolis walk. The probabilities of single rounds are
-    unknown, but in the long run all clients are visited equally often.
+    A token moves from client to client, and the client that holds it is the round's only participant. `alpha` sets how
+    strongly visited clients are avoided; 0 gives the plain Metropolis walk. The participation probabilities of single
+    rounds are unknown, but in the long run all clients are visited equally often.
+
+    With `strategy: {name: fedavg, normalise: participants}` and a `client.schedule` of kind `power`, this is the
+    algorithm of Hu, Doshi and Eun (ICLR 2024).
     """
 
     kind: Literal["walk"] = "walk"
@@ -193,7 +201,10 @@ class Walk(Participation):
             yield "topology.kind", text
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
-        """Yield (key, error message) if the random walk's graph is disconnected or its options need more clients."""
+        """Yield (key, error message) if the random walk over the clients does not fit the number of clients.
+
+        For example, the graph of clients is disconnected, or there are more walkers (`tokens`) than clients.
+        """
         problems = [*prefix_error_keys("topology", self.topology.find_problems_in(world))]
         yield from problems
         if self.tokens > world.num_clients:

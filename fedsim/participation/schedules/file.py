@@ -40,9 +40,10 @@ _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplemente
 
 @dataclass(frozen=True, eq=False)
 class SavedSchedule:
-    """A validated participation schedule from a file, as a bit matrix that may be memory-mapped.
+    """The participants of each round, read from a schedule file and validated.
 
-    `signature` identifies the version of the file that was validated.
+    They are stored as a bit matrix (rounds by clients) that may be memory-mapped. `signature` is used to detect whether
+    the file was modified after validation.
     """
 
     rounds: int
@@ -59,11 +60,11 @@ class SavedSchedule:
         ------
         InputsChangedError : the file was modified in place after validation. Replacing or removing it is harmless.
         """
-        if isinstance(self.matrix, np.memmap) and self._was_file_modified():
+        if isinstance(self.matrix, np.memmap) and self._was_schedule_file_modified():
             raise InputsChangedError(f"participation.file: {self.path}: was modified while a run was reading it")
         return np.asarray(self.matrix[(round - 1) % self.rounds])
 
-    def _was_file_modified(self) -> bool:
+    def _was_schedule_file_modified(self) -> bool:
         try:
             size, changed, _, inode = read_file_size_and_timestamps(os.fspath(self.path))
         except OSError:  # The file was removed, but the memory map stays readable.
@@ -197,7 +198,7 @@ def _load_participation_matrix(
 
 
 def _create_zip_entry(name: str) -> zipfile.ZipInfo:
-    """Return a zip entry with a fixed date, so that equal schedules give identical files."""
+    """Return a zip entry with a fixed date, so that saving the same arrays always gives an identical .npz file."""
     return zipfile.ZipInfo(f"{name}.npy", date_time=(1980, 1, 1, 0, 0, 0))
 
 

@@ -36,8 +36,9 @@ def write_schedule_plots(
 ) -> list[Path]:
     """Save the plots of a participation schedule, separately and together as participation.png. Return the paths.
 
-    `label_counts` (clients, classes) and the participation `rates` describe the same clients: all of them, or a sample.
-    The plot of the labels is omitted if the data has no labels.
+    `label_counts` (clients, classes) holds each client's examples per class, and `rates` holds each client's
+    participation rate. Both must cover the same clients, which may be a sample. The plot of the labels is omitted if
+    the data has no labels.
     """
     panels: dict[str, Callable[[Axes], None]] = {
         "presence": partial(draw_participation_heat_map, summary=summary),
@@ -124,7 +125,7 @@ def _describe_heat_map_cell_size(summary: ScheduleSummary) -> str:
 def draw_cohort_sizes(axes: Axes, summary: ScheduleSummary) -> None:
     """Draw the cohort size per round, its expected value, and markers for empty rounds."""
     rounds = np.arange(1, summary.rounds + 1)
-    edges, low, high, middle = _bin_rounds(summary.cohort_sizes.astype(np.float64))
+    edges, low, high, middle = _downsample_per_round_values(summary.cohort_sizes.astype(np.float64))
     if len(edges) < summary.rounds:
         axes.fill_between(edges, low, high, color=BLUE, alpha=0.25, lw=0, label="smallest to largest")
         axes.plot(edges, middle, color=BLUE, lw=1.4, label="mean")
@@ -145,8 +146,11 @@ def draw_cohort_sizes(axes: Axes, summary: ScheduleSummary) -> None:
     axes.legend(loc="upper right", ncols=4, borderaxespad=0.1, handlelength=1.6, columnspacing=1.2)
 
 
-def _bin_rounds(values: Vector, max_bins: int = 400) -> tuple[Vector, Vector, Vector, Vector]:
-    """Group per-round values into bins, and return each bin's middle round, minimum, maximum and mean."""
+def _downsample_per_round_values(values: Vector, max_bins: int = 400) -> tuple[Vector, Vector, Vector, Vector]:
+    """Downsample a series with one value per round for plotting, by grouping consecutive rounds into bins.
+
+    Return each bin's middle round and its minimum, maximum and mean value.
+    """
     parts = np.array_split(np.arange(len(values)), min(max_bins, len(values)))
     middle = [float(part.mean()) + 1 for part in parts]
     summed = [(values[part].min(), values[part].max(), values[part].mean()) for part in parts]

@@ -36,8 +36,8 @@ class ScheduleSummary:
     num_stays : how often a client took part in two consecutive rounds.
     num_departures : how often a client took part in one round, but not in the next.
     num_returns : how often a client took part in one round, but not in the previous one.
-    heat_map : (bands, columns) the share of client-rounds present, binned to at most 240 bands of consecutive clients
-        and 480 columns of consecutive rounds.
+    heat_map : (bands, columns) the participation rate in each cell of a grid, for plotting. The grid has at most
+        240 bands of consecutive clients and 480 columns of consecutive rounds.
     probabilities : (N,) the probabilities that the process reports, or None.
     empty_round_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
     """
@@ -73,7 +73,8 @@ class ScheduleSummary:
     def mean_participation_streak_rounds(self) -> float:
         """The mean number of consecutive rounds in which a client takes part, or NaN if no client ever left.
 
-        It is estimated as 1 / P(leaving), so that streaks that the last round cuts off do not bias it.
+        It is estimated as 1 / P(a participant is absent in the next round). Streaks that are unfinished at the end of
+        the simulation therefore do not bias the estimate.
         """
         return (self.num_stays + self.num_departures) / self.num_departures if self.num_departures else float("nan")
 

@@ -16,7 +16,10 @@ CLIENTS_KEY = ("evaluate", "clients")
 
 @register_check("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
 def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterator:
-    """Require per-client evaluation (`evaluate.clients`) if an option that needs it, such as `held_out`, is set."""
+    """Require per-client evaluation (`evaluate.clients`) if the scenario sets an option that depends on it.
+
+    An example is `evaluate.held_out`, which reserves some clients for evaluation.
+    """
     if evaluate.clients is None:
         key = next(key for key in ("personal_epochs", "last_seen", "held_out") if getattr(evaluate, key))
         yield CLIENTS_KEY, f"is required with {key}; give `all` or a number of clients"
@@ -69,7 +72,10 @@ def check_evaluation_with_custom_training(evaluate: EvaluationConfig, client: Lo
 
 @register_check("evaluate.held_out")
 def reject_held_out_with_fixed_arrivals(server: Any) -> ProblemIterator:
-    """Reject held-out clients if an asynchronous server replays a fixed list of client arrivals."""
+    """Reject reserving clients for evaluation if an asynchronous server replays a fixed list of client updates.
+
+    That list already decides which clients train.
+    """
     if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
         yield (
             ("evaluate", "held_out"),

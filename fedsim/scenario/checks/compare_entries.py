@@ -42,9 +42,10 @@ MAX_NAME_LENGTH = 200
 
 @dataclass(frozen=True)
 class UnvalidatedCompareEntry:
-    """An entry of `compare:` that overrides scenario keys, before validation: its index, name and overrides.
+    """An entry of the scenario's `compare:` list that overrides scenario keys, as parsed before validation.
 
-    `is_named_after_strategy` is True if the name selects the variant's strategy, whose options then follow the name.
+    It holds the entry's index, name and overrides. `is_named_after_strategy` is True if the name is that of a strategy,
+    such as `fedavg`. The entry then runs that strategy, and may also set its options.
     """
 
     position: int
@@ -84,7 +85,7 @@ def extract_compare_variants(
     variants: list[UnvalidatedCompareEntry] = []
     for position, node in enumerate(listed.node.items):
         options = _find_strategy_options(node, strategies, report.folder)
-        if not isinstance(node, MappingNode) or not _compare_entry_overrides_scenario(
+        if not isinstance(node, MappingNode) or not _is_compare_entry_with_overrides(
             node, options, strategies, sections
         ):
             plain_strategies[position] = node
@@ -129,7 +130,7 @@ def _find_strategy_options(node: Node, strategies: AllowedValues, folder: str) -
     return {} if looks_like_plugin and strategies.is_plugin_name(name) else None
 
 
-def _compare_entry_overrides_scenario(
+def _is_compare_entry_with_overrides(
     node: MappingNode,
     options: Mapping[str, ConfigKey] | None,
     strategies: AllowedValues,

@@ -47,9 +47,10 @@ def check_across_sections(sections: Mapping[str, Any]) -> ProblemIterator:
 
 
 def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -> ProblemIterator:
-    """Run the registered checks that apply to a scenario's settings, and yield (key path, error message) pairs.
+    """Run the validation functions that apply to a scenario's settings, and yield (key path, error message) pairs.
 
-    With `per_strategy`, only the checks that are repeated for each strategy of a comparison run.
+    Set `per_strategy` when validating one strategy of the `compare:` list. Only the functions that were registered with
+    `for_each_strategy` are then called.
     """
     for check in list_checks():
         if (per_strategy and not check.for_each_strategy) or any(
@@ -77,10 +78,10 @@ def _run_registered_checks(sections: Mapping[str, Any], *, per_strategy: bool) -
 def run_section_validation_method(
     section: str, config: Any, context: Any, check: Callable[[Any], Any] | None = None
 ) -> ProblemIterator:
-    """Validate one scenario section against the number of clients or the input files, using the section's own method.
+    """Call a scenario section's own validation method, and yield its errors as (key path, error message) pairs.
 
-    Yield (key path, error message) pairs. The method `check` is called with `context`, and defaults to the config's
-    `find_problems_in`.
+    `check` is that method, by default `config.find_problems_in`. It is called with `context`, which holds facts from
+    outside the section, such as the number of clients. `section` is the section's name in the key paths.
     """
     try:
         problems = list((check or config.find_problems_in)(context))

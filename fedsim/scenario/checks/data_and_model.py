@@ -48,7 +48,10 @@ def require_quadratic_data_for_point_model(data: Any, model: Any) -> ProblemIter
 
 @register_check("model.name=point")
 def check_point_model_dimension(data: Any, model: Any) -> ProblemIterator:
-    """Check that the initial parameter vector has the same dimension as the clients' quadratic objectives."""
+    """Check that the initial parameter vector has the right length for the synthetic `quadratic` dataset.
+
+    In that dataset, each client minimizes a quadratic function, whose center must have the same length.
+    """
     wanted, given = len(data.centers[0]) if data.dataset == "quadratic" else None, len(model.initial_points[0])
     if wanted not in (None, given):
         yield (

@@ -21,7 +21,7 @@ def check_node_count(data: Any, engine: Any) -> ProblemIterator:
 def check_host_count(data: Any, engine: Any) -> ProblemIterator:
     """Reject more worker processes (`engine.hosts`) than there are client groups (nodes) to run on them.
 
-    This check covers the case in which `engine.nodes` is not set and has its default value.
+    This check applies if `engine.nodes` is not set, so that the number of nodes is the default.
     """
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:

@@ -25,9 +25,10 @@ def check_lora_initialization(model: Any) -> ProblemIterator:
 
 @register_check("model.lora", for_each_strategy=True)
 def check_exact_lora_aggregation(model: Any, strategy: Any) -> ProblemIterator:
-    """Require a linear aggregation rule for LoRA methods that correct the error of averaging A and B separately.
+    """Require a linear aggregation rule for LoRA methods that aggregate the clients' weight changes exactly.
 
-    These methods add that error to the weights of the base model.
+    Averaging the LoRA matrices A and B separately does not give the average of their products. These methods add the
+    difference to the weights of the base model.
     """
     lora = find_lora(model)
     if lora is not None and lora.updates_base_weights and (reason := _explain_inexact_aggregation(strategy)):

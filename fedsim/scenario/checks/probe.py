@@ -53,7 +53,7 @@ def iterate_nested_participation_configs(config: Any) -> Iterator[Participation]
 def explain_unsupported_probe(rule: Any, population: Population) -> str | None:
     """Return a reason if the Monte Carlo probe cannot estimate an aggregation rule's bias and variance, else None.
 
-    The probe collects only the clients' current and stored updates.
+    The probe has only each client's current update and last stored update, so it cannot run a rule that needs more.
     """
     if rule.has_client_models:
         return f"in {rule.name} clients train from their own models, but the probe needs updates from the global model"
@@ -74,7 +74,7 @@ def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
     if not isinstance(strategy, Rule):
         return
     try:
-        text = explain_unsupported_probe(strategy, _build_dummy_population(strategy))
+        text = explain_unsupported_probe(strategy, _build_dummy_client_population(strategy))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:
@@ -105,14 +105,14 @@ def check_extra_probe_strategies(probe: Any) -> ProblemIterator:
             yield ("probe", "family", str(number), "name"), f"{rule.name} {reason}"
 
 
-def _build_dummy_population(rule: Rule) -> Population:
+def _build_dummy_client_population(rule: Rule) -> Population:
     ones = np.ones(get_dry_run_client_count(rule))
     return Population(ones.astype(np.int64), ones / len(ones), ones)
 
 
 def _rule_needs_update_dot_products(rule: Rule) -> bool:
     try:
-        state = rule.start(np.zeros(0, np.float32), _build_dummy_population(rule))
+        state = rule.start(np.zeros(0, np.float32), _build_dummy_client_population(rule))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return False
     return any(

@@ -74,7 +74,7 @@ class ParsedHyperparameterSearch:
     def keys_sampled_from_ranges(self) -> dict[str, tuple[Any, ...]]:
         """The dotted scenario keys that a hyperparameter search samples from a numeric range instead of a list.
 
-        Each key maps to an empty tuple, because it has no listed values.
+        The result is a dict from each key to its listed values, which is always an empty tuple for a range.
         """
         return {key: () for key, axis in self.search_space.items() if isinstance(axis, SearchRange)}
 

@@ -29,7 +29,8 @@ F = TypeVar("F", bound=Callable[..., ProblemIterator])
 class CheckTrigger:
     """A condition on a scenario's settings that decides whether a validation check runs.
 
-    It matches a section that is present, a key with a non-empty and non-default value, or a key that equals `value`.
+    There are three kinds of condition: a section is present, a key has a non-empty value other than its default, or a
+    key equals `value`.
     """
 
     section: str
@@ -41,10 +42,10 @@ class CheckTrigger:
 
 @dataclass(frozen=True)
 class RegisteredCheck:
-    """A function that validates a scenario, with the settings that activate it and the sections that it reads.
+    """A registered function that validates a scenario, together with the conditions under which it runs.
 
-    It runs if the scenario uses one of these settings and all of these sections are valid. With `for_each_strategy`, it
-    also runs for each strategy under `compare:`.
+    The function runs if the scenario uses one of the settings in `triggers` and all `required_sections` are valid. With
+    `for_each_strategy`, it also runs for each strategy under `compare:`.
     """
 
     function: Callable[..., ProblemIterator]

@@ -42,7 +42,7 @@ def reject_probe_with_compression(uplink: Any, probe: Any) -> ProblemIterator:
 
 @register_check("uplink.weights")
 def check_error_feedback_client_weights(uplink: Any, data: Any, model: Any) -> ProblemIterator:
-    """Check that the client weights for EF21-W error feedback are given for every client or can be computed."""
+    """Check that compression with weighted error feedback (EF21-W) has a weight for every client."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):
         yield ("uplink", "weights"), f"has {len(weights)} entries for {data.num_clients} clients; give one per client"

@@ -71,11 +71,14 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
                 "lower it, or evaluate more often",
             )
     yield from ((("strategy", key), text) for key, text in _find_ineffective_strategy_options(rule))
-    yield from _find_sync_async_mismatches(scenario)
+    yield from _find_server_type_warnings(scenario)
 
 
-def _find_sync_async_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (key path, warning) for settings that act unexpectedly with a synchronous or an asynchronous server."""
+def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, warning) for scenario settings that do not suit the server type, synchronous or asynchronous.
+
+    An example is a strategy for asynchronous training that is used with a synchronous server.
+    """
     server, rule = scenario.buffered_server, scenario.strategy.rule
     trace_s = getattr(scenario.participation, "round_s", None)
     if server is None:
@@ -84,13 +87,14 @@ def _find_sync_async_mismatches(scenario: Scenario) -> Iterator[tuple[tuple[str,
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
     elif server.has_simulated_arrivals and isinstance(trace_s, int | float) and trace_s != server.round_s:
         text = f"one round covers {trace_s:g} s of the trace, but lasts {server.round_s:g} simulated seconds"
-        yield ("participation", "round_s"), f"{text}; set server.round_s to the same value to replay it in real time"
+        remedy = "set server.round_s equal to participation.round_s, so that the trace advances with simulated time"
+        yield ("participation", "round_s"), f"{text}; {remedy}"
     elif server.arrivals is not None and scenario.devices is not None and scenario.devices.deadline_s is not None:
         yield ("devices", "deadline_s"), "has no effect, because `server.arrivals` lists the updates that arrive"
 
 
 def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
-    """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
+    """Yield (key, reason) for each strategy option that is set, but that another option makes irrelevant."""
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
         yield "probabilities", f"has no effect with `normalise: {divides_by}`; only inverse_probability uses it"
@@ -114,7 +118,7 @@ def _dataset_uses_character_tokens(data: object) -> bool:
     return not data.is_token_id_file if isinstance(data, Text) else getattr(data, "dataset", None) == "shakespeare"
 
 
-def _find_ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _warn_if_sweep_is_ignored(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a warning if a scenario has a `sweep:` section, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
     if scenario.sweep or search is not None:
@@ -147,7 +151,7 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
         return
     empty_run = explain_missing_participants(scenario)
     notices = list(_find_ineffective_options(scenario))
-    notices += _find_ignored_sweep(scenario) if single_run else _find_ineffective_compare_options(scenario)
+    notices += _warn_if_sweep_is_ignored(scenario) if single_run else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
         in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)
         notices += [(("data", key), text) for key, text in in_table]

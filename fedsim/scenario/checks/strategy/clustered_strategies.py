@@ -15,8 +15,8 @@ def check_per_cluster_aggregation_rules(
 ) -> ProblemIterator:
     """Validate the aggregation rule that clustered federated learning uses within each cluster of clients.
 
-    The rule is checked as if it were the scenario's strategy. Checks that need the model or the probe are skipped,
-    because they apply to the clustered strategy as a whole.
+    The rule gets the same checks as a scenario's main strategy. Checks about the model or the bias and variance probe
+    are skipped, because they apply to the clustered strategy as a whole.
     """
     others = {name: section for name, section in sections.items() if name not in ("model", "probe", "compare")}
     paths = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]

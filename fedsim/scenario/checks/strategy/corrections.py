@@ -38,7 +38,7 @@ def check_full_participation(
     strategy: Any, participation: Participation, devices: Devices | None, on_client_error: str
 ) -> ProblemIterator:
     """Require full participation for a client drift correction that needs every client in every round."""
-    correction = _get_full_participation_correction(strategy)
+    correction = _get_correction_needing_all_clients(strategy)
     if correction is None:
         return
     text = f"{correction.name} needs every client in every round"
@@ -61,7 +61,7 @@ def check_correction_gets_plain_averaging(strategy: Any) -> ProblemIterator:
 
     Server options that make the new global model differ from the average of the client models are rejected.
     """
-    correction = _get_full_participation_correction(strategy)
+    correction = _get_correction_needing_all_clients(strategy)
     if correction is None:
         return
     text = f"cannot be used with {correction.name}: {correction.full_participation_reason}; remove this key"
@@ -73,7 +73,7 @@ def check_correction_gets_plain_averaging(strategy: Any) -> ProblemIterator:
         yield ("strategy", "correction"), f"{text}: {correction.full_participation_reason}; use fedavg"
 
 
-def _get_full_participation_correction(strategy: Any) -> Any:
+def _get_correction_needing_all_clients(strategy: Any) -> Any:
     """Return a strategy's client drift correction if it needs full participation, and None otherwise."""
     correction = strategy.get_correction() if isinstance(strategy, Rule) else None
     return None if correction is None or correction.full_participation_reason is None else correction
