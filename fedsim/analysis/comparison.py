@@ -116,7 +116,10 @@ DEFAULT_MEASURES = (
 
 @dataclass(frozen=True)
 class TargetMetricValue:
-    """A metric value that runs should reach, such as 90% accuracy. `chosen` is True if fedsim chose it itself."""
+    """A metric value that runs should reach, such as 90% accuracy.
+
+    `chosen` is True if fedsim chose the value automatically, and False if the user gave it.
+    """
 
     metric: str
     value: float
@@ -183,7 +186,7 @@ class Comparison:
     def format_strategy_label(self, label: str) -> str:
         """Return a strategy's label for result tables.
 
-        A note such as "[different data]" is added if its experimental conditions differ from the others.
+        A note such as "[different data]" is added if the strategy ran under other conditions than the other strategies.
         """
         return f"{label} [{self.difference_notes[label]}]" if label in self.difference_notes else label
 
@@ -223,7 +226,7 @@ class Comparison:
         wanted = {
             *TRAFFIC_METRICS,
             *BUDGET_METRICS,
-            *(measure.metric for measure in self._candidate_comparison_metrics),
+            *(measure.metric for measure in self._metrics_eligible_for_comparison),
         } | ({self.requested_target.metric} if self.requested_target else set())
         series: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
         frame = self._load_metrics_dataframe(sorted({*wanted, *map(get_global_model_metric, wanted)}))
@@ -233,11 +236,13 @@ class Comparison:
         return series
 
     @cached_property
-    def _comparable_metric_curves(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
-        """The learning curves by (metric, strategy label) and seed, adjusted to compare personal and global models.
+    def _curves_adjusted_for_personalization(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+        """The metric curves of a strategy comparison, keyed by (metric, strategy label) and then by seed.
 
-        A strategy without personalized models uses its global model's curve. Curves that evaluate a partly untrained
-        global model are dropped.
+        Two adjustments make personalized and non-personalized strategies comparable:
+
+        - For a metric of personalized models, a strategy without such models uses its global model's curve.
+        - If some layers stay on the clients, the global model is partly untrained, so its curves are dropped.
         """
         series, wanted = dict(self._stored_metric_curves), {metric for metric, _ in self._stored_metric_curves}
         for metric in wanted:
@@ -258,7 +263,7 @@ class Comparison:
         return list(
             (
                 self._get_successful_run_curves(metric, label)
-                or self._comparable_metric_curves.get((metric, label), {})
+                or self._curves_adjusted_for_personalization.get((metric, label), {})
             ).values()
         )
 
@@ -266,7 +271,7 @@ class Comparison:
         failed = {entry.seed for entry in self.failed if entry.label == label}
         return {
             seed: series
-            for seed, series in self._comparable_metric_curves.get((metric, label), {}).items()
+            for seed, series in self._curves_adjusted_for_personalization.get((metric, label), {}).items()
             if seed not in failed
         }
 
@@ -305,12 +310,15 @@ class Comparison:
 
     @cached_property
     def measures(self) -> list[ComparisonMetric]:
-        """The metrics on which the strategies are compared. Each says how it is reduced to one number per run."""
-        reported = {metric for metric, _ in self._comparable_metric_curves}
-        return [measure for measure in self._candidate_comparison_metrics if measure.metric in reported]
+        """The metrics on which the strategies are compared, such as test accuracy.
+
+        Each entry also says whether a run is scored by the metric's final value or by its mean over all rounds.
+        """
+        reported = {metric for metric, _ in self._curves_adjusted_for_personalization}
+        return [measure for measure in self._metrics_eligible_for_comparison if measure.metric in reported]
 
     @cached_property
-    def _candidate_comparison_metrics(self) -> list[ComparisonMetric]:
+    def _metrics_eligible_for_comparison(self) -> list[ComparisonMetric]:
         """The metrics on which strategies may be compared, including any that no run turns out to report.
 
         The order is: the personal models' metrics, accuracy, the task's metrics, requested metrics, other defaults.
@@ -328,7 +336,9 @@ class Comparison:
     def values(self, measure: ComparisonMetric, label: str) -> list[float]:
         """Return a strategy's final or mean value of a metric for each seed. The value is NaN if the run failed."""
         series = self._get_successful_run_curves(measure.metric, label)
-        return [self._reduce_curve_to_number(measure, *series[seed]) if seed in series else nan for seed in self.seeds]
+        return [
+            self._compute_final_or_mean_metric(measure, *series[seed]) if seed in series else nan for seed in self.seeds
+        ]
 
     def get_metric_values_at_round(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
@@ -342,7 +352,7 @@ class Comparison:
                 by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
         return list(by_seed.values())
 
-    def _reduce_curve_to_number(self, measure: ComparisonMetric, rounds: Any, values: Any) -> float:
+    def _compute_final_or_mean_metric(self, measure: ComparisonMetric, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
@@ -352,10 +362,10 @@ class Comparison:
     def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
         """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
 
-        This is the requested number (`last`), or fewer if a run has fewer evaluations.
+        The user sets this number with the option `last`. The result is smaller if a run has fewer evaluations.
         """
         completed = (
-            (self._comparable_metric_curves.get((measure.metric, e.label), {}), e)
+            (self._curves_adjusted_for_personalization.get((measure.metric, e.label), {}), e)
             for e in self.entries
             if not e.outcome.exit_code
         )
@@ -384,9 +394,10 @@ class Comparison:
     def target(self) -> TargetMetricValue | None:
         """The metric value, such as 90% accuracy, for which the comparison reports the rounds needed to reach it.
 
-        This is the user's target if there is one, and otherwise it is chosen automatically.
-        The automatic target lies 95% of the way from the initial value to the best final mean. A metric is skipped if a
-        run already starts at that level. The result is None if no metric qualifies.
+        This is the user's target if there is one, and otherwise it is chosen automatically. The automatic target lies
+        95% of the way from the metric's initial value to the best strategy's final value, averaged over seeds. If a run
+        already meets that target before training, the next metric is tried. The result is None if no metric gives a
+        usable target.
         """
         if self.requested_target is not None:
             return self.requested_target
@@ -411,20 +422,20 @@ class Comparison:
     def rounds_to_target(self) -> dict[str, list[RoundsToTarget]]:
         """For each strategy and seed, the first round in which the metric reached the target value.
 
-        A run that never reached the target is marked as `censored` at its last round. If it failed or stopped early, it
-        is censored at the last round in which any run was evaluated.
+        A run that never reached the target is marked as `censored` at its last round. If such a run failed or stopped
+        early, the last round in which any compared run was evaluated is used instead.
         """
         if self.target is None:
             return {}
         higher, metric = higher_is_better(self.target.metric), self.target.metric
-        measured = (runs for (name, _), runs in self._comparable_metric_curves.items() if name == metric)
+        measured = (runs for (name, _), runs in self._curves_adjusted_for_personalization.items() if name == metric)
         horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
         ended_early = {
             (e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")
         }
         by_label: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
-            series = self._comparable_metric_curves.get((metric, label), {})
+            series = self._curves_adjusted_for_personalization.get((metric, label), {})
             for seed in self.seeds:
                 first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
@@ -455,11 +466,11 @@ class Comparison:
             row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
             for measure in self.measures:
                 summary = self.summaries[measure.name][label]
-                row |= _build_mean_low_high_columns(measure.name, summary.interval) | {
+                row |= _build_confidence_interval_columns(measure.name, summary.interval) | {
                     f"{measure.name}_seeds": summary.interval.count
                 }
                 if summary.difference is not None:
-                    row |= _build_mean_low_high_columns(f"{measure.name}_difference", summary.difference)
+                    row |= _build_confidence_interval_columns(f"{measure.name}_difference", summary.difference)
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
@@ -468,7 +479,7 @@ class Comparison:
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
                 if label != self.baseline:
-                    row |= _build_mean_low_high_columns(
+                    row |= _build_confidence_interval_columns(
                         "rounds_to_target_difference", self.compute_extra_rounds_to_target(label)
                     )
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)
@@ -499,7 +510,8 @@ class Comparison:
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
         panels: list[MetricSubplot | ForestPlot] = [
-            MetricSubplot(m.title, self.curves(m.metric), m.metric, target=self._get_metric_target(m)) for m in shown
+            MetricSubplot(m.title, self.curves(m.metric), m.metric, target=self._get_target_value_of_metric(m))
+            for m in shown
         ]
         for name in (first or others)[:1]:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
@@ -535,7 +547,7 @@ class Comparison:
     def _repr_html_(self) -> str:
         return render_comparison_html(self)
 
-    def _get_metric_target(self, measure: ComparisonMetric) -> float | None:
+    def _get_target_value_of_metric(self, measure: ComparisonMetric) -> float | None:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
 
     def as_json(self) -> dict[str, Any]:
@@ -583,7 +595,7 @@ class Comparison:
         return {**header, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
 
 
-def _build_mean_low_high_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
+def _build_confidence_interval_columns(name: str, interval: ConfidenceInterval) -> dict[str, float]:
     return {name: interval.mean, f"{name}_low": interval.low, f"{name}_high": interval.high}
 
 

@@ -30,7 +30,10 @@ GRID_COLOR = "#E8E8E8"
 
 @dataclass(frozen=True)
 class MetricSubplot:
-    """One subplot: the curves of a metric by strategy label. `target` is drawn as a horizontal line."""
+    """One subplot of a figure, which shows a metric over the rounds with one curve per strategy.
+
+    `target` is an optional metric value to reach, such as 90% accuracy. It is drawn as a horizontal line.
+    """
 
     title: str
     curves: Mapping[str, ConfidenceBand]
@@ -53,7 +56,8 @@ class MetricSubplot:
     def log_y_axis_lower_limit(self) -> float | None:
         """The y value at which a subplot's confidence bands are cut off on a log axis, or None if the axis is linear.
 
-        A log axis is used if lower values of the metric are better and its mean curves span more than a factor of 5.
+        A log axis is used for a metric to minimize, such as a loss, if the largest plotted mean is more than 5 times
+        the smallest.
         """
         low, high = self.positive_y_range
         return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None

@@ -68,11 +68,14 @@ def load(
 
 
 def _find_runs_folder(store: str | Path) -> Path | None:
-    """Return a results location (`store`) as a path if it is the folder of a run or study, or None for a database."""
+    """Return the path of `store` if it names the folder of a run, comparison or sweep, and None if it names a database.
+
+    `store` is the location from which the user asked to load results.
+    """
     if "://" in str(store):
         return None
     path = resolve_path(store)
-    if _is_missing_study_database(path):
+    if _is_path_to_missing_study_database(path):
         return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
@@ -84,7 +87,7 @@ def _find_runs_folder(store: str | Path) -> Path | None:
     return path
 
 
-def _is_missing_study_database(path: Path) -> bool:
+def _is_path_to_missing_study_database(path: Path) -> bool:
     """Return whether a path names a `fedsim.db` that does not exist, in the folder of a comparison or sweep.
 
     Release 0.1 kept a database in each study folder, so older scripts may still pass this path.
@@ -200,7 +203,8 @@ def open_database_for_writing(store: str | Path) -> Store:
 def choose_results_database(arguments: Sequence[str], store: str | None) -> str:
     """Choose the results database in which a command looks up the runs named on its command line.
 
-    The result is `store` (the `--store` option) if given, else that of the first run folder, else runs/fedsim.db.
+    The `--store` option (`store`) takes precedence. Next comes the database of the first run folder among the
+    arguments. The default is runs/fedsim.db.
     """
     if store:
         return store
@@ -221,7 +225,7 @@ def resolve_database_location(store: str | Path) -> str | Path:
     if "://" in str(store):
         return store
     folder = resolve_path(store)
-    if _is_missing_study_database(folder):
+    if _is_path_to_missing_study_database(folder):
         folder = folder.parent
     if not os.path.isdir(folder):
         return folder
@@ -293,7 +297,10 @@ def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved
 
 
 def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:
-    """Return the database rows of the runs in a folder, newest first, except runs that were later overwritten."""
+    """Return the results database's records of the runs saved in a folder, newest first.
+
+    A run is left out if a later run overwrote its files.
+    """
     latest: dict[str, RunRow] = {}
     for row in rows:
         if folder in _get_run_folder_and_parent(row):

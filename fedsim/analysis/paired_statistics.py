@@ -47,7 +47,10 @@ class PairedDifference(ConfidenceInterval):
 
     @property
     def significant_direction(self) -> str:
-        """Whether the whole confidence interval is "above" or "below" zero. An empty string if it is neither."""
+        """The sign of a difference between two strategies, if the difference is statistically significant.
+
+        The value is "above" or "below" if the whole confidence interval is on that side of zero, and otherwise "".
+        """
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
@@ -130,9 +133,9 @@ def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:
 class RoundsToTarget:
     """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
 
-    `evaluation_interval` is the number of rounds since the previous evaluation, so the target was first reached between
-    `earliest_round_reaching_target` and `round`. If the run never reached the target, `censored` is True and `round` is
-    its last evaluated round.
+    The model is not evaluated in every round, so the run may have reached the target before `round`.
+    `evaluation_interval` is the number of rounds between the previous evaluation and `round`. If the run never reached
+    the target, `censored` is True and `round` is its last evaluated round.
     """
 
     round: int
@@ -169,11 +172,14 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
 def compute_extra_rounds_to_target(
     runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
 ) -> PairedDifference:
-    """Return the mean per-seed difference `runs - times * baseline` in the rounds needed to reach a target value.
+    """Return how many more rounds a strategy needs than a baseline to reach a target metric value, paired by seed.
 
-    The result is NaN if any run never reached the target.
-    The exact round between two evaluations is unknown, so the result is conservative. The interval covers both the
-    lowest and the highest possible differences, and the p-value is that of the possible differences closest to zero.
+    `runs` and `baseline` hold the rounds needed for each seed. The baseline's rounds are first multiplied by `times`,
+    so `times=0.5` compares the strategy with half of the baseline's rounds.
+
+    The result is NaN if any run never reached the target. A run may have reached the target in any round between two
+    evaluations. The confidence interval is widened to cover this uncertainty. The p-value assumes the rounds that make
+    the two strategies most similar.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
     >>> apart = compute_extra_rounds_to_target([late, late], [soon, soon])
@@ -248,15 +254,14 @@ def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.f
 
 
 def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> float:
-    """Return the two-sided p-value of a permutation test that two groups of runs have equal scores.
+    """Return the two-sided p-value of a permutation test that two groups of runs have the same mean score.
 
-    The first `size` scores belong to one group, and the test statistic is their sum.
+    `scores` has one number per run. The first `size` runs form one group, and the sum of their scores is the test
+    statistic. The p-value is the fraction of all groups of `size` runs whose sum is at least as far from 0.
 
-    The p-value is the fraction of subsets of that size whose sum is at least as far from 0.
-
-    The normal approximation is overconfident with few seeds. This count is exact for up to `MAX_RUNS_FOR_EXACT_TEST`
-    runs, and a seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the
-    same seed are positively correlated.
+    All groups are counted for up to `MAX_RUNS_FOR_EXACT_TEST` runs. With more runs, groups are sampled with a fixed
+    seed. A normal approximation would be overconfident with few seeds. The test ignores the pairing by seed, which is
+    conservative if runs of the same seed are positively correlated.
     """
     extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:

@@ -57,8 +57,8 @@ def render_vector_figure(
 ) -> bytes:
     """Return a PDF or SVG figure for a paper, with the given subplots and one shared legend.
 
-    The title goes only into the file's metadata, since a paper has captions. If `width` is None, up to three panels get
-    the column width and more get the text width.
+    The title goes only into the file's metadata, since a paper has captions. If `width` is None, a figure with up to
+    three subplots is one column wide, and a larger figure is as wide as the page's text.
     """
     from matplotlib import rc_context
     from matplotlib.figure import Figure

@@ -148,7 +148,7 @@ def format_mean_and_half_width(mean: float, half: float) -> tuple[str, str]:
     return f"{mean:.{decimals}f}", f"{half:.{decimals}f}"
 
 
-def _format_mean_cell(interval: ConfidenceInterval, bold: bool, syntax: TableMarkupSyntax) -> str:
+def _format_mean_and_interval_cell(interval: ConfidenceInterval, bold: bool, syntax: TableMarkupSyntax) -> str:
     if not isfinite(interval.mean):
         return "–" if syntax is _MARKDOWN else "--"
     size = floor(log10(abs(interval.mean))) if interval.mean else 0
@@ -195,7 +195,10 @@ def _build_strategy_rows(comparison: Comparison, syntax: TableMarkupSyntax) -> l
         }
         row = [
             syntax.escape(comparison.format_strategy_label(label)),
-            *(_format_mean_cell(interval, label == winners[name], syntax) for name, interval in intervals.items()),
+            *(
+                _format_mean_and_interval_cell(interval, label == winners[name], syntax)
+                for name, interval in intervals.items()
+            ),
         ]
         if comparison.target is not None:
             row.append(

@@ -62,10 +62,13 @@ def read_participants(store: Store, run: str, num_clients: int, first: int, last
 def compute_participation_grid(
     store: Store, run: str, num_clients: int, *, first: int, last: int, rows: int, columns: int
 ) -> dict[str, Any]:
-    """Return a run's participation rates on a coarse grid of client ranges by round ranges, for a heat map.
+    """Return the data for a heat map of a run's client participation, with clients as rows and rounds as columns.
 
-    In the result, `share` holds the rates. `clients` and `rounds` hold the edges of the ranges, so they have one more
-    entry than there are rows and columns. `every` is k if only every k-th round was read.
+    Each cell covers a range of clients and a range of rounds. The result has these entries:
+
+    - `share`: the participation rate in each cell.
+    - `clients`, `rounds`: the edges of the ranges, so one more value than there are rows or columns.
+    - `every`: the distance between the rounds that were read, which is 1 if no round was skipped.
     """
     record = read_participants(store, run, num_clients, first, last)
     count = len(record.rounds)
@@ -88,7 +91,10 @@ def compute_participation_grid(
 
 
 def summarize_client_participation(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
-    """Return the participation count, last round and failure count of `limit` clients, starting at id `offset`."""
+    """Return for each client of a run how often it took part, its last round, and how often it failed.
+
+    The result is paginated: it covers at most `limit` clients, starting with the client whose id is `offset`.
+    """
     record = read_participants(store, run, num_clients, 1, 2**53)
     page = range(offset, min(num_clients, offset + limit))
     in_page = (record.clients >= offset) & (record.clients < offset + len(page))
@@ -119,7 +125,8 @@ def summarize_client_participation(store: Store, run: str, num_clients: int, off
 def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
-    Pass `all_replied=True` if every invited client replied. Equal schedule hashes then prove equal participants.
+    Pass `all_replied=True` if every selected client returned an update. It is then enough to compare the hashes of the
+    two runs' participation schedules.
     """
     first_summary, second_summary = first.summary, second.summary
     last = min(first_summary.get("rounds", 0), second_summary.get("rounds", 0))
@@ -136,7 +143,10 @@ def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_r
 
 
 def _hash_participants(run: RunResult, last: int) -> str:
-    """Return a hash of the participants of rounds 1..last, or an empty string if the store is unavailable."""
+    """Return a hash of which clients took part in each round of a run, from round 1 to round `last`.
+
+    The result is an empty string if the results database is unavailable.
+    """
     blobs, digest = schema.blobs.c, sha256()
     query = select(blobs.round, blobs.data).where(
         blobs.run == run.summary["run"], blobs.name == PARTICIPANTS_VECTOR, blobs.round <= last

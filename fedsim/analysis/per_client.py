@@ -99,7 +99,7 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
     return (np.array([*members]), x, y) if members else None
 
 
-def _average_scores_by_rounds_absent(scores: ClientScores, kind: str) -> CurvePoints | None:
+def _average_client_scores_by_absence(scores: ClientScores, kind: str) -> CurvePoints | None:
     values = scores.get_scores_of_included_clients(kind)
     means = average_by_rounds_absent(values, scores.rounds_absent)
     lengths = average_by_rounds_absent(np.where(np.isnan(values), np.nan, scores.rounds_absent), scores.rounds_absent)
@@ -128,16 +128,19 @@ CLIENT_SCORE_PLOTS = (
         "probability", "against p_i", "participation probability (deciles)", _average_scores_by_participation
     ),
     ClientScorePlot(
-        "absence", "against absence", "rounds since the client took part", _average_scores_by_rounds_absent
+        "absence", "against absence", "rounds since the client took part", _average_client_scores_by_absence
     ),
 )
 
 
 def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list[MetricSubplot]:
-    """Return plots of the clients' final scores: by percentile, by participation probability and by length of absence.
+    """Return plots of how a final metric, such as accuracy, varies across the clients.
 
-    `runs` holds the scores of each seed, by strategy label. With several strategies, each has one curve: that of its
-    personal models, or else that of its global model. A single strategy has a curve for each kind of model.
+    The x axes are the client's percentile, its participation probability, and the rounds since it last took part.
+
+    `runs` holds the scores of each seed, by strategy label. If there are several strategies, each gets one curve. That
+    curve shows the personalized models if the strategy has any, and otherwise the global model. A single strategy gets
+    one curve for each kind of model.
     """
     metric = next((seeds[0].metric for seeds in runs.values() if seeds), None)
     matching = {label: [scores for scores in seeds if scores.metric == metric] for label, seeds in runs.items()}
@@ -161,7 +164,10 @@ def build_client_score_plots(runs: Mapping[str, Sequence[ClientScores]]) -> list
 
 
 def _average_curves_over_seeds(points: Sequence[CurvePoints]) -> ConfidenceBand:
-    """Return the mean curve over seeds with its confidence band. Each point averages the seeds that have it."""
+    """Average curves of per-client scores over the seeds, and return the mean curve with its confidence band.
+
+    Each x value is averaged over the seeds whose curve includes that x value.
+    """
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):

@@ -79,7 +79,10 @@ MAX_HEAT_MAPS = 4
 
 @dataclass(frozen=True)
 class Report:
-    """A report on stored runs. Runs that differ only in the seed form a group, and the first group is the baseline."""
+    """A report with plots and tables on saved training runs, as written by `fedsim report`.
+
+    Runs that differ only in the seed form a group. The first group is the baseline for the other groups.
+    """
 
     store: Store
     rows: tuple[RunRow, ...]
@@ -94,7 +97,7 @@ class Report:
 
     @cached_property
     def _metric_curves_by_run(self) -> dict[RunMetricKey, Series]:
-        wanted = (*self._candidate_metric_names, *BUDGET_METRICS)
+        wanted = (*self._metric_names_eligible_for_report, *BUDGET_METRICS)
         pairs = [
             (row.run, metric)
             for row in self.rows
@@ -111,7 +114,7 @@ class Report:
         return fallbacks | series
 
     @cached_property
-    def _candidate_metric_names(self) -> list[str]:
+    def _metric_names_eligible_for_report(self) -> list[str]:
         """The names of the metrics that a report may show, in display order, including any that no run has recorded."""
         task_metrics = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
         return sort_personal_metrics_first([*DEFAULT_METRICS[:1], *task_metrics, *DEFAULT_METRICS[1:]])
@@ -145,12 +148,16 @@ class Report:
     def reported_metrics(self) -> list[tuple[str, str]]:
         """The metrics to show in the report, as (name, display name) pairs. Each was recorded by at least one run."""
         available = {metric for _, metric in self._metric_curves_by_run}
-        return [(metric, get_display_name(metric)) for metric in self._candidate_metric_names if metric in available]
+        return [
+            (metric, get_display_name(metric))
+            for metric in self._metric_names_eligible_for_report
+            if metric in available
+        ]
 
     def compute_final_metric_values(self, metric: str) -> list[dict[int, float]]:
         """Return each run's final value of a metric, as one {seed: value} dict for each scenario in the report.
 
-        For a metric in `AVERAGED_METRICS`, the mean over all rounds replaces the last value.
+        Some metrics, listed in `AVERAGED_METRICS`, are reported as their mean over all rounds instead.
         """
 
         def value(series: Series) -> float:
@@ -260,14 +267,18 @@ class Report:
 
     @property
     def excluded_runs_note(self) -> str:
-        """A note on the failed, unfinished or repeated runs that the statistics omit. Empty for a single run."""
+        """A note that counts the failed, unfinished or repeated runs that a report leaves out of its statistics.
+
+        The note is empty if the report covers a single run.
+        """
         return describe_excluded_runs(self.run_groups) if len(self.rows) > 1 else ""
 
     @cached_property
     def tables(self) -> list[TextTable]:
-        """One table per metric: the mean and interval over seeds, the paired difference to the baseline, and p-values.
+        """The result tables of a report on stored runs, one per metric.
 
-        A report on a single run has one table with that run's values.
+        Each table gives the mean over seeds with its confidence interval, the paired difference to the baseline, and
+        p-values. A report on a single run has only one table, with that run's values.
         """
         if len(self.rows) == 1:
             only = [
@@ -318,7 +329,10 @@ class Report:
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
     def draw_participation(self, width: float = TWO_PANEL_WIDTH) -> bytes | None:
-        """Return a PNG heat map of participation by client and round, for each scenario's first seed, or None."""
+        """Return a PNG heat map of which clients took part in which rounds, or None if that was not recorded.
+
+        The image shows the run with the first seed of each scenario in the report.
+        """
         grids: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
         for group in self.run_groups:

@@ -56,7 +56,7 @@ class RunDescription:
     started: float = 0.0
 
 
-class _RunWithScenario(Protocol):
+class _RunIdNameAndScenario(Protocol):
     """A run's id, name and scenario text: the fields needed to distinguish runs with the same name."""
 
     @property
@@ -76,7 +76,7 @@ class SameScenarioRunGroup:
 
     @cached_property
     def successful_run_ids(self) -> dict[int, str]:
-        """The id of the latest successful run for each seed. Earlier runs with the same seed are ignored."""
+        """The id of a scenario's latest successful run for each seed. Earlier runs with the same seed are ignored."""
         return _find_latest_run_per_seed(run for run in self.runs if run.status in SUCCESS_STATUSES)
 
     @property
@@ -86,7 +86,10 @@ class SameScenarioRunGroup:
 
     @property
     def excluded_runs_note(self) -> str:
-        """A count of the runs that the statistics omit, such as "1 failed, 2 superseded". Empty if there are none."""
+        """Text that counts one scenario's runs that are left out of the statistics, such as "1 failed, 2 superseded".
+
+        A run is superseded if a later run has the same seed. The text is empty if no run is left out.
+        """
         excluded = [run for run in self.runs if run.run not in self.successful_run_ids.values()]
         counts = Counter("superseded" if run.status in SUCCESS_STATUSES else run.status for run in excluded)
         return ", ".join(f"{count} {status}" for status, count in counts.items())
@@ -160,7 +163,8 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
 class _YamlNestingLevel:
     """One nesting level (a mapping or a list) on the stack of the parser that flattens YAML to dotted keys.
 
-    `path` is the level's dotted key, such as `strategy.correction`. It is None if the level is part of a mapping key.
+    `path` is the level's dotted key, such as `strategy.correction`. `path` is None if this mapping or list is used as a
+    key, which YAML allows.
     """
 
     path: str | None
@@ -171,7 +175,8 @@ class _YamlNestingLevel:
     def next_item_path(self, scalar: str | None) -> str | None:
         """Return the dotted key, such as `strategy.beta`, of the next item that is parsed in a YAML mapping or list.
 
-        The result is None if the item is itself a mapping key, or if its key is too long or is not a scalar.
+        The result is None if the next item is a key and not a value. It is also None if the item's key is too long, or
+        is itself a list or mapping.
         """
         self.count += 1
         if self.mapping and self.count % 2:
@@ -197,15 +202,15 @@ def group_runs_by_scenario(runs: Sequence[RunDescription]) -> list[SameScenarioR
             lambda match: "" if match[0].partition(":")[0] in IGNORED_SECTIONS else match[0], run.scenario
         )
         # A long scenario is only partly parsed, so compare its text.
-        key = text if len(text) > MAX_CACHED_LENGTH else frozenset(_get_grouping_settings(run).items())
+        key = text if len(text) > MAX_CACHED_LENGTH else frozenset(_get_settings_shared_across_seeds(run).items())
         groups.setdefault(key, []).append(run)
-    labels = _build_group_labels(
-        [_get_grouping_settings(members[0]) for members in groups.values()], list(groups.values())
+    labels = _build_run_group_labels(
+        [_get_settings_shared_across_seeds(members[0]) for members in groups.values()], list(groups.values())
     )
     return [SameScenarioRunGroup(label, tuple(members)) for label, members in zip(labels, groups.values(), strict=True)]
 
 
-def _get_grouping_settings(run: RunDescription) -> dict[str, str]:
+def _get_settings_shared_across_seeds(run: RunDescription) -> dict[str, str]:
     """Return the settings that must be equal for runs to count as repeats of one experiment with different seeds.
 
     A run without a stored scenario is identified by its name and strategy.
@@ -236,7 +241,7 @@ def find_common_scenario_name(names: Iterable[str]) -> str:
     return common.pop() if len(common) == 1 else ""
 
 
-def find_distinguishing_settings(runs: Sequence[_RunWithScenario]) -> dict[str, str]:
+def find_distinguishing_settings(runs: Sequence[_RunIdNameAndScenario]) -> dict[str, str]:
     """Return, by run id, the settings that distinguish a run from others of the same name, except strategy and seed.
 
     >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
@@ -276,7 +281,7 @@ def _describe_differing_settings(members: Mapping[str, Mapping[str, str]]) -> di
     return descriptions
 
 
-def _build_group_labels(
+def _build_run_group_labels(
     settings: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunDescription]]
 ) -> list[str]:
     names = [{runs.name for runs in group} for group in members]

@@ -64,9 +64,10 @@ def format_settings(values: Mapping[str, Any]) -> str:
 
 
 def build_final_values_caption(last: int, averaged: int) -> str:
-    """Return the caption that says how final values were computed: from the last round, or as a mean.
+    """Return a table caption that says whether a run's final metric is its last evaluation or a mean of several.
 
-    `last` is the requested number of evaluations to average, and `averaged` is the number actually used.
+    `last` is the number of evaluations that the user asked to average. `averaged` is the number actually averaged,
+    which is smaller if a run has fewer evaluations.
     """
     if last == 1:
         return "last round"

@@ -152,8 +152,8 @@ def add_time_and_update_count_plots(
 ) -> list[MetricSubplot | ForestPlot]:
     """Extend a figure of metrics by round with plots against simulated time and the number of client updates.
 
-    If the strategies ran for very different numbers of rounds, as with different FedBuff buffer sizes, a common axis of
-    rounds shows little. The added plots then come first, and the other curves are drawn over simulated time.
+    Strategies may run for very different numbers of rounds, as with different FedBuff buffer sizes. Rounds are then a
+    poor x axis. In that case, the new plots come first, and the existing plots switch to simulated time.
     """
     if not budgets:
         return panels

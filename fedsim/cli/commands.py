@@ -62,9 +62,10 @@ class LazyCommandGroup(click.Group):
 
 
 class _PlainTextHelpCommand(TyperCommand):
-    """A command with plain-text help.
+    """A CLI command whose `--help` output is plain text, without Rich formatting.
 
-    Typer escapes brackets for Rich, and newer versions of Click drop the help of arguments. This class undoes both.
+    The class removes the escaping that Typer adds to brackets. It also restores the help text of positional arguments,
+    which newer versions of Click omit.
     """
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -50,7 +50,10 @@ class BatchedRuns:
         return sum(footprints.values())
 
     def _resume_paused_run(self, number: int, step: ResumeRun) -> None:
-        """Let one paused run continue until it needs its next round of local training, or until it ends."""
+        """Let one of several jointly trained runs continue until its clients must train again, or until the run ends.
+
+        Each run pauses before local training, so that the clients of all runs can train in shared batches.
+        """
         self._waiting.pop(number, None)
         try:
             self._waiting[number] = step()

@@ -257,19 +257,19 @@ def _describe_setting_differences(
     entries: Sequence[ComparedRun],
     reference: str,
 ) -> dict[str, str]:
-    """Return a note, such as "different data", for each compared method whose conditions differ from `reference`.
+    """Return a note, such as "different data", for each method that was not compared under equal conditions.
 
-    The actual participants are compared too: a variant that sends more data or trains longer may lose other clients to
-    a deadline.
+    Each method is checked against the method labeled `reference`. The check covers the settings and the clients that
+    actually took part. For example, a method that sends more data may cause more clients to miss a deadline.
     """
     runs = {(entry.label, entry.seed): entry.outcome for entry in entries}
     all_replied = all(
         scenario.devices is None and scenario.faults is None and scenario.on_client_error == "fail"
         for scenario in scenarios.values()
     )
-    shared, notes = _hash_shared_scenario_sections(scenarios[reference], input_hashes[reference]), dict[str, str]()
+    shared, notes = _hash_sections_that_must_match(scenarios[reference], input_hashes[reference]), dict[str, str]()
     for label, scenario in scenarios.items():
-        hashes = _hash_shared_scenario_sections(scenario, input_hashes[label])
+        hashes = _hash_sections_that_must_match(scenario, input_hashes[label])
         differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
         if any(
@@ -282,7 +282,7 @@ def _describe_setting_differences(
     return notes
 
 
-def _hash_shared_scenario_sections(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> dict[str, str]:
+def _hash_sections_that_must_match(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> dict[str, str]:
     """Return a hash of each scenario section that a fair comparison keeps equal, such as the data and the model."""
     settings = to_mapping(scenario)
     settings["task"] = {"loss": (settings.get("task") or {}).get("loss")}  # Extra metrics do not affect training.
@@ -316,7 +316,7 @@ def _validate_scenarios_with_data(
     scenarios: Mapping[str, Scenario],
     input_hashes: Mapping[str, Sequence[HashedInputFile]],
 ) -> None:
-    """Build each strategy's run once, so that errors that depend on the data are found before training."""
+    """Set up each compared strategy with the real dataset, to find data-dependent errors before training starts."""
     from fedsim.engine.experiment import build_experiment
 
     errors = []

@@ -121,11 +121,13 @@ def check(text: str, folder: str | None = None) -> CheckReport:
         raise ScenarioError(f"{text}: names several strategies or plugins; pass only one to `fedsim check`")
     ((name, option_texts),) = parsed
     options = {key: parse_yaml_text(value) for key, value in option_texts.items()}
-    kind, subject, checks = _find_component_and_checks(name, options, folder)
-    return CheckReport(text, kind, tuple(_run_checks(checks, subject)))
+    kind, subject, checks = _find_plugin_and_conformance_checks(name, options, folder)
+    return CheckReport(text, kind, tuple(_run_conformance_checks(checks, subject)))
 
 
-def _find_component_and_checks(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Check]]:
+def _find_plugin_and_conformance_checks(
+    name: str, options: Mapping[str, Any], folder: str
+) -> tuple[str, Any, Sequence[Check]]:
     """Return the kind, the object and the conformance checks for a name given to `fedsim check`, such as a strategy."""
     extension_point = _find_plugin_category(name, folder)
     if isinstance(extension_point, PluginRef):
@@ -142,7 +144,9 @@ def _find_component_and_checks(name: str, options: Mapping[str, Any], folder: st
         client = {**TRAINING_TEST_SCENARIO["client"], "work": {"name": name, **options}}
         return (
             "local work",
-            _build_training_check_inputs(_build_test_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)),
+            _build_inputs_to_check_local_training(
+                _build_test_scenario({**TRAINING_TEST_SCENARIO, "client": client}, folder)
+            ),
             LOCAL_TRAINING_CHECKS,
         )
     block: dict[str, Any] = {"name": name, **options}
@@ -210,7 +214,7 @@ def _make_flower_strategy_factory(plugin_ref: PluginRef, options: Mapping[str, A
     """Return a function that creates the user's Flower strategy."""
     if not isinstance(plugin_ref.target, type):
         raise ScenarioError(
-            f"{plugin_ref.location}: {plugin_ref.name} is an instance, but the checks need a class; name the class"
+            f"{plugin_ref.location}: {plugin_ref.name} is an instance; give its class to `fedsim check`"
         )
     from fedsim.strategies.flower.builtin import DEFAULT_OPTIONS
 
@@ -253,7 +257,7 @@ def _choose_test_scenario(block: Mapping[str, Any], folder: str) -> Scenario:
     raise min(errors, key=lambda error: len(error.problems) or 1)
 
 
-def _build_training_check_inputs(scenario: Scenario) -> TrainingFixture:
+def _build_inputs_to_check_local_training(scenario: Scenario) -> TrainingFixture:
     """Return the objects that the conformance checks need to test a user's custom training loop."""
     from fedsim.clients.custom.client_states import deserialize_state, serialize_state
     from fedsim.clients.custom.kernel import CustomTrainingInputs
@@ -312,10 +316,11 @@ def bind_scenario_to_check(run_check: Callable[[Scenario, Any], Verdict], scenar
     return update_wrapper(partial(run_check, scenario), run_check)
 
 
-def _run_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
-    """Run conformance checks on a component, and yield the outcome of each.
+def _run_conformance_checks(checks: Sequence[Check], subject: Any) -> Iterator[CheckOutcome]:
+    """Run the conformance checks of `fedsim check` on a strategy or other plugin, and yield the outcome of each.
 
-    An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
+    If the plugin raises an exception, that check fails. Later checks that hit the same exception are reported as "does
+    not apply", so that one bug counts as one failure.
     """
     failures: set[str] = set()
     for run_check in checks:

@@ -36,8 +36,8 @@ _servers: dict[int, ForkServer] = {}
 def count_worker_processes(requested: int | None, rounds: int, *, trains_in_process: bool) -> int:
     """Return the number of worker processes for a study whose runs have `rounds` rounds in total.
 
-    `requested` is the user's choice, if any. `trains_in_process` is False if each run starts processes of its own. Such
-    runs are executed one at a time by default.
+    `requested` is the number of processes that the user asked for, or None. Pass `trains_in_process=False` if each run
+    starts its own processes to train clients. By default, such runs are executed one at a time.
     """
     if requested is not None:
         return requested
@@ -65,10 +65,10 @@ def _stop_fork_server() -> None:
 
 @contextmanager
 def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
-    """Start the fork server that creates worker processes early, so that it starts up while the scenario loads.
+    """Start the helper process that forks a study's workers, so that it is ready by the time the scenario has loaded.
 
-    It starts only if the number of seeds will need workers. If the scenario is rejected, the server is ended at once,
-    because it would keep the command's pipes open.
+    The helper (the fork server) starts only if there are enough seeds to need workers. If the scenario is invalid, the
+    helper is stopped at once, because it would keep the command's output pipes open.
     """
     early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MIN_SEEDS_FOR_PRESTART
     if early and count_worker_processes(requested, MIN_ROUNDS_FOR_WORKERS, trains_in_process=True) > 1:
@@ -82,9 +82,10 @@ def prestart_fork_server(seeds: str, requested: int | None) -> Iterator[None]:
 
 
 class WorkerProcess:
-    """A process that runs `main(connection)` with the environment, folder and module search path of this process.
+    """A child process that executes runs of a comparison or sweep by calling `main` with a pipe to its parent.
 
-    It starts with SIGTERM blocked. If this process dies, the worker sends itself SIGTERM and exits after `grace_s`.
+    The child gets the parent's environment variables, working directory and `sys.path`. It starts with SIGTERM blocked.
+    If the parent dies, the child sends itself SIGTERM and exits within `grace_s` seconds.
     """
 
     def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:

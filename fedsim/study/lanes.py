@@ -36,8 +36,9 @@ ResultCallback = Callable[[int, RunResult], None]
 def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     """Return a key that is equal for runs that can train in one batch, or None if the run cannot be batched.
 
-    Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
-    training may not. GPU runs are batched only with `engine.deterministic: false`.
+    Runs in one batch may differ in strategy, seed, participation and learning rate. They must have the same data,
+    model, task and device, and the same other settings of local training. GPU runs are batched only with
+    `engine.deterministic: false`.
     """
     work, task = scenario.client, scenario.task
     if (
@@ -94,8 +95,8 @@ def group_runs_for_batching(
 ) -> RunBatchingPlan:
     """Split runs into groups that can train together in batches, small enough that every process has work.
 
-    If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
-    processes, so their runs are executed one at a time.
+    `parallel` is the number of processes. If it is None, runs with the `serial` engine use up to one process per CPU
+    core. Runs with other engines start their own processes, so they are then executed one at a time.
     """
     keys = [compute_batch_compatibility_key(scenario) if lanes else None for scenario in scenarios]
     is_serial = all(scenario.engine.kind == "serial" for scenario in scenarios)

@@ -59,7 +59,8 @@ def add_personalization_variants(
 def build_personalization_variants(methods: str | Iterable[str]) -> list[CommandLineScenarioVariant]:
     """Return a scenario variant for each personalization method, plus the baselines `local` and `finetune`.
 
-    Methods are written as `name:option=value,...`. A baseline that is listed, to set its options, is not added again.
+    Methods are written as `name:option=value,...`. To set a baseline's options, list the baseline as one of the
+    methods. It then appears only once in the result.
 
     >>> [variant["name"] for variant in build_personalization_variants("ditto:proximal_mu=0.1,finetune:epochs=3")]
     ['ditto:proximal_mu=0.1', 'finetune:epochs=3', 'local']

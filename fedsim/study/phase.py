@@ -69,7 +69,7 @@ def load_phase_scenario(
         if scenario.compare is None and not variants:
             scenario = load_scenario_with_strategies(source, DEFAULT_STRATEGIES, overrides)
     except ScenarioError as error:
-        raise _point_error_to_cli_options(error, {"--strategies": "--family"}) from None
+        raise _attribute_error_to_cli_options(error, {"--strategies": "--family"}) from None
     if variants:
         raise ScenarioError(
             f"--family: {variants[0].name} changes scenario settings other than the strategy, but `fedsim phase` "
@@ -162,7 +162,7 @@ def phase(
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = undo_integer_rounding_of_axis(x, scenario), undo_integer_rounding_of_axis(y, scenario)
-    rules = _add_varied_option_to_labels(get_compared_methods_by_label(scenario))
+    rules = _label_strategies_by_differing_option(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
     plan = [
@@ -177,7 +177,7 @@ def phase(
         cells = []
         for number, ((column, row), setting) in enumerate(settings.items()):
             cell_results = results[number * len(seeds) : (number + 1) * len(seeds)]
-            errors = _read_update_errors(cell_results, tags)
+            errors = _read_update_bias_and_variance(cell_results, tags)
             cells.append(
                 PhaseDiagramCell(column, row, x.values[column], y.values[row], errors, updates or setting.rounds)
             )
@@ -187,7 +187,7 @@ def phase(
         pairs = _select_evenly_spaced_items(find_cells_where_winner_changes(cells), trials)
         if pairs:
             plain = {index: replace(setting, probe=None) for index, setting in settings.items()}
-            validations, trial_results = _test_predictions_by_training(runner, pairs, plain, rules, seeds)
+            validations, trial_results = _train_to_confirm_best_strategies(runner, pairs, plain, rules, seeds)
             phase_map = replace(
                 phase_map, trials=tuple(validations), failed=(*phase_map.failed, *_select_failed_runs(trial_results))
             )
@@ -222,7 +222,7 @@ def _build_grid_cell_scenarios(
                 f"--set {key}=": f"{option} {key}="
                 for option, (key, _) in zip(("--x", "--y"), axis_values, strict=True)
             }
-            renamed_error = _point_error_to_cli_options(
+            renamed_error = _attribute_error_to_cli_options(
                 error, names | {"--set compare=": "--family", "--set probe=": "--family"}
             )
             # Reversed, so that the first problem of each key is kept.
@@ -242,11 +242,11 @@ def _build_grid_cell_scenarios(
     return scenarios
 
 
-def _add_varied_option_to_labels(rules: Mapping[str, Any]) -> dict[str, Any]:
+def _label_strategies_by_differing_option(rules: Mapping[str, Any]) -> dict[str, Any]:
     """Relabel strategies that differ in one option, so that each label shows its value, even if it is the default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> list(_add_varied_option_to_labels({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
+    >>> list(_label_strategies_by_differing_option({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
     ['fedstale:beta=0.5', 'fedstale:beta=1']
     """
     relabeled = {}
@@ -262,11 +262,11 @@ def _add_varied_option_to_labels(rules: Mapping[str, Any]) -> dict[str, Any]:
     return relabeled
 
 
-def _point_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Return a copy of a scenario error that names the `fedsim phase` options at fault, such as `--family`.
+def _attribute_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
+    """Rewrite a validation error so that it names the `fedsim phase` option at fault, such as `--family`.
 
-    `names` maps the start of a problem's source to the option that replaces it. If that option ends in `=`, the rest of
-    the source is kept as its value.
+    Each message of the error starts with the location of the invalid value. `names` maps a prefix of that location to
+    the command-line option to show instead. If the option ends in `=`, the rest of the location is appended to it.
     """
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
@@ -283,7 +283,9 @@ def _point_error_to_cli_options(error: ScenarioError, names: Mapping[str, str]) 
     )
 
 
-def _read_update_errors(runs: Sequence[RunResult], tags: Mapping[str, str]) -> dict[str, UpdateBiasAndVariance]:
+def _read_update_bias_and_variance(
+    runs: Sequence[RunResult], tags: Mapping[str, str]
+) -> dict[str, UpdateBiasAndVariance]:
     """Return the squared bias and the variance of each strategy's update in one cell of a grid of settings.
 
     The values are relative to the full-participation update. Closed-form values are used where they exist.
@@ -328,7 +330,7 @@ def build_full_participation_scenario(setting: Scenario) -> Scenario:
     return replace(setting, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
-def _test_predictions_by_training(
+def _train_to_confirm_best_strategies(
     runner: _PhaseDiagramRunner,
     pairs: Sequence[tuple[PhaseDiagramCell, str, str]],
     settings: Mapping[tuple[int, int], Scenario],
@@ -386,7 +388,10 @@ def _list_trainable_array_names(setting: Scenario) -> frozenset[str] | None:
 
 
 def _load_final_model(run: RunResult, names: frozenset[str] | None) -> Vector:
-    """Return a run's final parameters with the given `names` as one vector, or NaN if the run failed."""
+    """Return the final model of a run as one flat vector, or NaN if the run failed.
+
+    `names` selects the parameter tensors to include. None selects all tensors.
+    """
     if run.exit_code:
         return np.full(1, np.nan)  # This broadcasts to any length, so every distance from it is NaN.
     with np.load(run.folder / "params.npz") as arrays:

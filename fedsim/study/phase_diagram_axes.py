@@ -113,9 +113,10 @@ def _parse_axis_range(option: str, key: str, text: str, count: int) -> PhaseDiag
 
 
 def undo_integer_rounding_of_axis(axis: PhaseDiagramAxis, scenario: Scenario) -> PhaseDiagramAxis:
-    """Undo the rounding of a range of hyperparameter values to integers, if that hyperparameter accepts fractions.
+    """Restore fractional values on a grid axis that was rounded to integers, if its hyperparameter accepts fractions.
 
-    A range with integer ends, such as `0..1`, is first parsed as a range of integers.
+    The parser rounds the values of any range with integer ends, such as `0..1`, because it does not know the
+    hyperparameter's type.
     """
     between = next((value for value in axis.unrounded_values if not value.is_integer()), None)
     if between is None or not is_scenario_valid_with_value(scenario, axis.key, between):
@@ -140,7 +141,7 @@ def _build_axis_from_values(option: str, key: str, values: list[Any], is_logarit
             f"use a key in {', '.join(AXIS_SECTIONS)}"
         )
     if not 2 <= len(values) <= MAX_VALUES:
-        raise ScenarioError(f"{option} {key}: give 2 to {MAX_VALUES} values, got {len(values)}")
+        raise ScenarioError(f"{option} {key}: a grid axis needs 2 to {MAX_VALUES} values, got {len(values)}")
     duplicate = next((value for index, value in enumerate(values) if value in values[:index]), None)
     if duplicate is not None:
         raise ScenarioError(f"{option} {key}: {format_value(duplicate)} is listed twice; remove the duplicate")

@@ -97,9 +97,10 @@ def _load_validated_card(path: Path, overrides: Overrides, quick: bool) -> Scena
 
 
 def read_card_section(path: Path) -> tuple[Card | None, str]:
-    """Return the `card:` section of a paper reproduction's file (None if it is invalid), and the dataset's name.
+    """Read the `card:` section and the dataset's name from a scenario file that reproduces a paper's experiment.
 
-    Nothing else is read, so the data need not be available.
+    The section describes the paper and its claims, and is returned as None if it is invalid. The dataset itself is not
+    loaded, so it need not be available.
     """
     tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
     node, data = find_yaml_node_at_path(tree, ("card",)), find_yaml_node_at_path(tree, ("data", "dataset"))
@@ -134,7 +135,7 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
             continue
         if label not in entries:
             choices = f"{did_you_mean(label, entries)}; choose from {', '.join(entries)}"
-            yield locate(f"{section}.{key}", f"{label!r} is not in this comparison{choices}")
+            yield locate(f"{section}.{key}", f"{label!r} is not one of the compared strategies{choices}")
         elif claimed is not None and isinstance(at := claimed.at, int):
             entry = entries[label]
             run = entry.scenario if isinstance(entry, Variant) else scenario
@@ -147,7 +148,10 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
 
 
 def _is_metric_measured_in_round(scenario: Scenario, metric: str, round: int) -> bool:
-    """Return False if `metric` comes from evaluating the model and the scenario does not evaluate in `round`."""
+    """Return whether a scenario's evaluation schedule provides a value of `metric` in the given round.
+
+    The result is always True for metrics that do not come from evaluating the model.
+    """
     is_per_client = metric.startswith(("client_", "personal_", "last_seen_")) and "client_updates" not in metric
     needs_evaluation = metric in MAIN_METRICS or metric.startswith("test_") or is_per_client
     extra_rounds = dict(scenario.stop.worse_than or ()) if scenario.stop is not None else {}

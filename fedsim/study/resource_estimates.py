@@ -88,7 +88,7 @@ class RunEstimate:
 
     @property
     def num_evaluations(self) -> int:
-        """The number of evaluations: at round 0, every `evaluate.every` rounds, and after the last round."""
+        """How often a run evaluates the model: at round 0, every `evaluate.every` rounds, and after the last round."""
         return 1 + ceil(self.scenario.rounds / self.scenario.evaluate.every)
 
     @property
@@ -128,10 +128,11 @@ class RunEstimate:
 
 
 def estimate_run_resources(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
-    """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
+    """Estimate the memory, disk space and time that a run of a scenario needs, for `fedsim plan`.
 
-    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `check_memory_and_disk_suffice` reports what
-    does not fit.
+    To estimate the time, fedsim trains `probe_rounds` rounds in a temporary folder. This is skipped if `probe_rounds`
+    is 0, or if the machine has too little memory or disk space. Call `check_memory_and_disk_suffice` on the result to
+    report such a shortage.
 
     Raises
     ------
@@ -187,7 +188,7 @@ def _summarize_async_update_arrivals(experiment: Experiment) -> ArrivalSummary:
     )
 
 
-def _list_async_memory_needs(experiment: Experiment) -> Iterator[ResourceRequirement]:
+def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceRequirement]:
     """Yield the memory that an asynchronous run needs for the client jobs that are still in progress."""
     if experiment.scenario.buffered_server is None:
         return
@@ -221,7 +222,7 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizes) -> 
     if need is not None:
         note = f"{need.num_clients:,} participating clients x {need.bytes_per_client:,} bytes"
         yield ResourceRequirement("stored client state", need.total_bytes, need.tier, note)
-    in_flight = list(_list_async_memory_needs(experiment))
+    in_flight = list(_list_async_training_ram_needs(experiment))
     yield from in_flight
     if isinstance(scenario.engine, RayEngine) and scenario.engine.address == "local":
         hosts = scenario.count_hosts(population.num_clients)
@@ -257,7 +258,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialRunTimings:
         # Probe once, after the warm-up round.
         probe=None if scenario.probe is None else replace(scenario.probe, every=max(2, rounds)),
     )
-    collector = _MetricCollector()
+    collector = _InMemoryMetricSink()
     with tempfile.TemporaryDirectory(prefix="fedsim-plan-") as folder:
         run = execute_run(short, out=Path(folder) / "run", sinks=[collector], data=experiment.data)
     seconds = collector.get_values("round_s")
@@ -274,7 +275,7 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialRunTimings:
     )
 
 
-class _MetricCollector(Sink):
+class _InMemoryMetricSink(Sink):
     """A metrics sink that keeps in memory the metrics of the short run that `fedsim plan` uses to measure speed."""
 
     def __init__(self) -> None:

@@ -118,9 +118,10 @@ class PlannedRun:
 
 
 def _can_use_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
-    """Return whether a run trains on this machine's GPU without specifying its worker processes or their resources.
+    """Return whether fedsim may choose the GPU and the process in which a run trains.
 
-    fedsim is then free to choose the GPU and the process for the run.
+    This is the case if the run uses a GPU of this machine, and its scenario sets neither the number of worker processes
+    nor their resources.
     """
     if isinstance(engine, RayEngine) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
@@ -181,7 +182,8 @@ def read_summary_or_empty(folder: Path) -> dict[str, Any]:
 def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] = ()) -> str:
     """Return a short hash of a run's settings, which is used as the suffix of the run folder's name.
 
-    Keys that newer releases added are hashed only if they are set, so that existing folder names stay valid.
+    Scenario keys that newer fedsim releases added are hashed only if the scenario sets them. Folders that older
+    releases created thus keep their names.
     """
     settings = serialize_config_value(scenario, later=False)
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
@@ -203,9 +205,11 @@ def lock_study_folder(
 ) -> AbstractContextManager[Path]:
     """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
 
-    The default folder is `runs/<prefix>-<hash of the plan>`. The hash uses the names of input files and not their
-    content, so the folder stays the same when the data changes. The folder of an earlier release is reused, too.
-    If the study adds runs as it goes, `initial_runs` lists the runs that it starts with.
+    The folder is `out`, or by default `runs/<prefix>-<hash>`. The hash covers the settings of the planned runs in
+    `plan`. It ignores the content of input files, so the folder stays the same when the data changes.
+
+    If an earlier fedsim release ran the same study, its folder is reused. A hyperparameter search does not know all its
+    runs in advance, so it passes its first runs as `initial_runs` to find that folder.
     """
     keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
     name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
@@ -281,8 +285,8 @@ def split_finished_and_pending_runs(
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
-    Returns the results of the former and the jobs for the latter, both by index in `plan`. With `overwrite`, no run
-    counts as finished.
+    Returns two dicts: the results of the finished runs, and the jobs that execute the pending runs. Both are keyed by
+    the run's index in `plan`. With `overwrite`, no run counts as finished.
     """
     finished, jobs = {}, {}
     for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
@@ -310,7 +314,10 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
 
 
 def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
-    """Return, for each planned run, why an earlier run with the same settings cannot be reused, or an empty string."""
+    """Explain for each planned run why it must be trained again, although a run with the same settings is saved.
+
+    A typical reason is a changed input file. The explanation is an empty string if there is no such reason.
+    """
     if not any(
         run.inputs or list_plugins_without_source_file(run.scenario) or describe_numerical_fixes(run.scenario, 1)
         for run in plan
@@ -415,7 +422,7 @@ class SequentialRunner:
         self._close_ray_session()
 
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
-        """Return a scenario's data, reusing the previous run's if it is the same."""
+        """Load a scenario's dataset. If the previous run used the same data, return the cached copy instead."""
         files = [file for file in inputs if file.key[0] == "data"]
         cache_key = (
             scenario.data,
@@ -441,10 +448,13 @@ class SequentialRunner:
         overwrite: bool = False,
         inputs: Sequence[HashedInputFile] | None = None,
     ) -> RunResult:
-        """Run a scenario in a folder. An interrupted run there is resumed, unless `overwrite` is set.
+        """Run a scenario, and save its results in `folder`.
 
-        A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
-        the file hashes from planning time. The run fails if a file has changed since.
+        If the folder holds an interrupted run, that run is resumed, unless `overwrite` is set. `inputs` are the hashes
+        that the input files had when the run was planned. The run fails if a file has changed since then.
+
+        A `FedsimError` is reported in the result instead of being raised. Only an interrupt, such as Ctrl-C,
+        propagates.
         """
         return drive_run_to_completion(
             self.run_pausing_each_round(scenario, folder, overwrite=overwrite, inputs=inputs)
@@ -507,7 +517,7 @@ class SequentialRunner:
             "destination": final_folder,
         }
         exists = (folder / SCENARIO_FILE).exists()
-        if exists and not overwrite and _run_used_same_plugin_objects(folder, scenario):
+        if exists and not overwrite and _saved_run_used_same_python_plugins(folder, scenario):
             try:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
@@ -544,7 +554,7 @@ class SequentialRunner:
         self._stack.close()
 
 
-def _run_used_same_plugin_objects(folder: Path, scenario: Scenario) -> bool:
+def _saved_run_used_same_python_plugins(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
     try:
         return run_used_same_plugin_objects(RunMetadata.read(folder).run, scenario)
@@ -553,10 +563,11 @@ def _run_used_same_plugin_objects(folder: Path, scenario: Scenario) -> bool:
 
 
 def with_shared_results_database(scenario: Scenario, folder: Path) -> Scenario:
-    """Return a copy of a study run's scenario that logs to the shared results database, as single runs do.
+    """Return a copy of a scenario that logs its metrics to the same results database as standalone runs do.
 
-    That database is next to the study's folder. The scenario is returned unchanged if it names a database, or if the
-    study already has its own.
+    The scenario belongs to one run of a comparison or sweep (a study), with the run folder `folder`. The shared
+    database is next to the study's folder. The scenario is returned unchanged if it already names a database, or if the
+    study's folder contains a database.
     """
     parent = folder.absolute().parent
     if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():

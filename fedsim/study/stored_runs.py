@@ -22,7 +22,10 @@ UNHASHED_SECTIONS = STUDY_SECTIONS | {"name", "metrics", "folder"}
 
 
 class PlannedRunProtocol(Protocol):
-    """The interface of a run that has not started, used to look for an equal run that an older fedsim saved."""
+    """The attributes that a planned run must have so that fedsim can search for an identical saved run.
+
+    The search finds runs that an older fedsim release saved under a different folder name.
+    """
 
     @property
     def label(self) -> str:
@@ -66,13 +69,14 @@ class StoredRun:
         except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
             return False
         return matches_stored_config(
-            self._adapt_scenario_to_legacy_run(planned.scenario), stored, ignore=UNHASHED_SECTIONS
+            self._adapt_scenario_to_run_of_old_release(planned.scenario), stored, ignore=UNHASHED_SECTIONS
         )
 
-    def _adapt_scenario_to_legacy_run(self, scenario: Scenario) -> Scenario:
+    def _adapt_scenario_to_run_of_old_release(self, scenario: Scenario) -> Scenario:
         """Adjust a planned scenario so that it matches a saved run that fedsim 0.1 started and a newer version resumed.
 
-        Resuming such a run records `memory.of: update` in its settings, so the same value is set in the result.
+        Resuming such a run adds the setting `memory.of: update` to its saved scenario. This method adds that setting to
+        the planned scenario too, so that the two scenarios compare as equal.
         """
         if (
             self.has_old_folder_format
@@ -85,10 +89,11 @@ class StoredRun:
     def can_be_reused(self, planned: PlannedRunProtocol) -> bool:
         """Return whether this stored run can replace a planned run, so that no new training is needed.
 
-        The settings and input files must be equal, and no later bug fix may have changed the results.
+        Both runs must have the same settings and input files. The stored run also must not be affected by a bug that a
+        later fedsim release fixed.
         """
         scenario, inputs = planned.scenario, planned.inputs
-        recorded = self.metadata.apply_original_release_defaults(self._adapt_scenario_to_legacy_run(scenario))
+        recorded = self.metadata.apply_original_release_defaults(self._adapt_scenario_to_run_of_old_release(scenario))
         return (
             self.has_same_settings_as(planned)
             and not describe_input_changes(self.metadata.inputs or (), inputs)

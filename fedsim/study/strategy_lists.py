@@ -129,9 +129,10 @@ def format_strategy_list_override(strategies: StrategySpecs) -> str:
 
 
 def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
-    """Raise ScenarioError for an unknown strategy name in `--strategies` whose options are scenario keys.
+    """Raise ScenarioError for an entry of `--strategies` with an unknown name, such as `fedavgg:client.lr=0.1`.
 
-    Without this check, the misspelled name would be accepted as the label of a user-defined scenario variant.
+    An entry that sets scenario keys looks like a user-defined scenario variant. Without this check, a misspelled
+    strategy name would be accepted as the label of such a variant.
     """
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
     if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):
@@ -139,7 +140,7 @@ def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
-def _build_strategy_list_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
+def _build_compare_section_override(strategies: StrategySpecs) -> str | tuple[str, Any]:
     """Return the scenario override that sets `compare:` to the strategies. Python objects are passed unchanged."""
     blocks = _to_strategy_list(strategies)
     try:
@@ -158,10 +159,11 @@ def _build_strategy_list_override(strategies: StrategySpecs) -> str | tuple[str,
 def attribute_errors_to_cli_options(
     error: ScenarioError, number: int, compare_override: str | tuple[str, Any], strategies: StrategySpecs
 ) -> ScenarioError:
-    """Rewrite a scenario error so that its problems name the `--strategies` or `--variant` option that caused them.
+    """Rewrite a validation error so that it names the command-line option at fault: `--strategies` or `--variant`.
 
-    `compare_override` is the override built from `strategies`, with the variants last. `number` is its position among
-    all overrides, counted from 1.
+    These options are validated as one scenario override, `compare=[...]`, which is passed as `compare_override`. That
+    override lists the entries of `strategies`, with the variants last. `number` is the position of that override in the
+    list of all overrides, where the first position is 1.
     """
     if not error.problems:
         return error
@@ -258,7 +260,7 @@ def load_scenario_with_strategies(
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     options: list[str | tuple[str, Any]] = (
-        [*overrides] if strategies is None else [*overrides, _build_strategy_list_override(strategies)]
+        [*overrides] if strategies is None else [*overrides, _build_compare_section_override(strategies)]
     )
     try:
         if isinstance(source, Scenario):
@@ -273,9 +275,11 @@ def load_scenario_with_strategies(
 
 
 def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
-    """Return a strategy's label: its name and the options that differ from their defaults or from its preset.
+    """Return a strategy's label for tables and plots: its name, followed by the options that the user changed.
 
-    Options in `without` are omitted.
+    An option counts as changed if it differs from the default, or from the value that the strategy's name implies.
+
+    The options named in `without` are left out of the label.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> from fedsim.strategies.corrections.scaffold import Scaffold
@@ -307,8 +311,8 @@ def _list_non_default_options(rule: Any) -> Iterator[tuple[str, Any]]:
 def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
     """Return the strategies and scenario variants to compare, by label, from a scenario's `compare:` section.
 
-    Without that section, return the scenario's own strategy. Its label omits the option names in `tuned`. Raises
-    ScenarioError if an entry is listed twice.
+    Without that section, return only the scenario's own strategy. `tuned` names the hyperparameters that will be tuned,
+    which are left out of that strategy's label.
 
     Raises ScenarioError if an entry is listed twice.
     """
@@ -340,7 +344,7 @@ def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()
 def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     """Return the dotted scenario keys that each compared strategy or variant sets explicitly, by label.
 
-    If the scenario has no `compare:`, its own strategy counts as setting none.
+    If the scenario has no `compare:` section, the result lists no keys for the scenario's single strategy.
     """
     if scenario.compare is None and not any(isinstance(entry, Variant) for entry in entries.values()):
         return dict.fromkeys(entries, ())
@@ -368,7 +372,7 @@ def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
 
 
 def merge_scenario_errors(errors: Sequence[tuple[str, ScenarioError]]) -> ScenarioError:
-    """Merge the errors of several strategies into one error that lists each problem once."""
+    """Merge the validation errors of several strategies' scenarios into one error that lists each problem once."""
     problems: list[Problem] = []
     for name, error in errors:
         problems += error.problems or [Problem(f"--strategies {name}", 1, 1, "", str(error))]

@@ -39,7 +39,10 @@ CSV_FILE = "sweep.csv"
 
 @dataclass(frozen=True)
 class SweepRun:
-    """One run of a sweep: its values of the swept keys, its scenario, its folder, and its result (None if not run)."""
+    """One run of a hyperparameter sweep: its hyperparameter values, scenario, output folder and result.
+
+    The result is None until the run has been executed.
+    """
 
     values: Mapping[str, Any]
     scenario: Scenario
@@ -174,7 +177,7 @@ def sweep(
     search = scenario.origin.search if scenario.origin is not None else None
     scorer = None if search is None else TrialScorer(search.options.metric)
     if search is None or scorer is None:
-        batches: TrialGenerator = _yield_all_grid_runs(_expand_grid(scenario, source, overrides))
+        batches: TrialGenerator = _yield_all_grid_runs(_expand_hyperparameter_grid(scenario, source, overrides))
     else:
         batches = generate_trials(scenario, search, scorer)
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
@@ -256,7 +259,7 @@ def _yield_all_grid_runs(grid: list[ProposedRun]) -> TrialGenerator:
     yield grid
 
 
-def _expand_grid(
+def _expand_hyperparameter_grid(
     base: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
 ) -> list[ProposedRun]:
     """Return the swept values and the scenario for every combination in a sweep's grid.

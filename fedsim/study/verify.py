@@ -71,7 +71,8 @@ class SavedRunState:
 class VerificationResult:
     """The result of `fedsim verify`: which rounds were repeated, what was compared, and the differences found.
 
-    `first` and `last` are None if the run's files are too damaged to repeat any round.
+    `first` and `last` delimit the repeated rounds. Both are None if the run's files are too damaged to repeat any
+    round.
     """
 
     first: SavedRunState | None
@@ -116,7 +117,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
         raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO_FILE} is missing)")
     damage = find_damaged_files(folder)
     try:
-        result = _repeat_rounds(folder, rounds, signals)
+        result = _rerun_rounds_and_compare(folder, rounds, signals)
     except InputsChangedError as error:
         return VerificationResult(SavedRunState(0), SavedRunState(0), (), (*damage, *str(error).splitlines()))
     except FedsimError as error:
@@ -127,7 +128,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | N
     return replace(result, compared=(*checked_files, *result.compared), differences=(*damage, *result.differences))
 
 
-def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
+def _rerun_rounds_and_compare(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
     past = read_previous_run(folder)
     if not requires_deterministic_gpu_kernels(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
@@ -214,9 +215,9 @@ def _choose_rounds_to_repeat(
 
 
 def _build_verification_scenario(scenario: Scenario, rounds: int, temporary: Path) -> Scenario:
-    """Return a copy of a run's scenario for repeating the run in the folder `temporary`, in order to verify it.
+    """Return a copy of a run's scenario with which `fedsim verify` repeats the run to check its reproducibility.
 
-    The copy saves a checkpoint every `rounds` rounds, and logs only to a database in that folder.
+    The copy saves a checkpoint every `rounds` rounds. It logs only to a database in the scratch folder `temporary`.
     """
     metrics = replace(
         scenario.metrics, store=f"sqlite:///{temporary}/fedsim.db", service=None, token_env=None, sinks=()
@@ -292,8 +293,11 @@ def _get_dtype_shape_and_bytes(array: npt.NDArray[Any]) -> tuple[object, ...]:
 
 
 def _diff_round_metrics(before: Path, now: Path, first: int, last: int, *, has_old_format: bool) -> Iterator[str]:
-    """Yield a message for each metric that differs between two rounds.csv files after round `first`, except timings."""
-    old_rows, new_rows = _read_rows_by_round(before), _read_rows_by_round(now)
+    """Compare the per-round metrics (rounds.csv) of a run and its repetition, and yield a message for each difference.
+
+    Only rounds after round `first` are compared. Timing metrics are ignored.
+    """
+    old_rows, new_rows = _read_metric_rows_by_round(before), _read_metric_rows_by_round(now)
     for round in range(first + 1, last + 1):
         left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
@@ -301,12 +305,12 @@ def _diff_round_metrics(before: Path, now: Path, first: int, last: int, *, has_o
         for name in (name for name in names if (metric := get_metric_definition(name)) and metric.reproducible):
             values = left.get(name, ""), right.get(name, "")
             if values[0] != values[1] and not (
-                has_old_format and name == "dp_epsilon" and _is_looser_privacy_bound(*values)
+                has_old_format and name == "dp_epsilon" and _is_saved_epsilon_still_valid(*values)
             ):
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 
-def _is_looser_privacy_bound(stored: str, computed: str) -> bool:
+def _is_saved_epsilon_still_valid(stored: str, computed: str) -> bool:
     """Return whether a saved differential privacy epsilon is at least the recomputed one, and so still valid.
 
     fedsim 0.2 computed looser bounds, which `fedsim verify` must not report as differences.
@@ -329,5 +333,5 @@ def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
         yield f"{PARAMS_FILE}: cannot be read ({error})"
 
 
-def _read_rows_by_round(path: Path) -> dict[str, dict[str, str]]:
+def _read_metric_rows_by_round(path: Path) -> dict[str, dict[str, str]]:
     return {row.get("round", ""): row for row in read_rows(path)}

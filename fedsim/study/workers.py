@@ -54,17 +54,19 @@ def run_in_workers(
     preload: Sequence[str] = (),
     gpus: Sequence[str] = (),
 ) -> None:
-    """Execute groups of runs in `parallel` worker processes, and call `on_result` with each run's index and result.
+    """Execute groups of training runs in `parallel` worker processes.
 
-    The jobs of a group advance together in one worker. If the worker dies, its unfinished jobs run again one by one,
-    so that only the job that caused it fails. While the workers run, this process imports the modules in `preload`.
-    `gpus` are values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
+    The runs of a group train together in one worker. If that worker dies, its unfinished runs are retried one by one,
+    so that only the run that caused the crash fails.
 
-    Raises Stopped after a signal, when all workers have ended.
+    `on_result` is called with each run's index and result. `preload` lists modules that the main process imports while
+    it waits. `gpus` are values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
+
+    After Ctrl-C or SIGTERM, the function waits for all workers to end and then raises Stopped.
     """
     hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
     count = min(parallel, len(groups))
-    workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
+    workers = [_StudyWorker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
     try:
         with signals.install_handlers():
@@ -166,11 +168,12 @@ def validate_runs_in_worker(
     signals: StopSignals,
     preload: Sequence[str] = (),
 ) -> bool:
-    """Check in a worker process that runs can be set up with their data and model, and return whether they can.
+    """Return whether the data and model of each planned run can be loaded, by trying it in a worker process.
 
-    This process then needs neither PyTorch nor the data, and imports the modules in `preload` meanwhile. Returns False
-    without trying if the jobs will not run in workers. Errors are not reported: the caller builds the runs again,
-    because it knows the scenario file's line numbers.
+    The main process thus avoids loading PyTorch and the data. While it waits, it imports the modules in `preload`.
+
+    Returns False without trying if the runs will not use worker processes. Errors are not printed. After a False
+    result, the caller repeats the check itself, because it can report line numbers in the scenario file.
     """
     scenarios = [job.scenario for job in jobs.values()]
     is_serial = all(job.cluster_address is None and job.scenario.engine.kind == "serial" for job in jobs.values())
@@ -186,14 +189,18 @@ def validate_runs_in_worker(
             start_fork_server()
             _import_modules(preload, signals)  # The fork server does its own imports meanwhile.
             with signals.defer_signals():
-                process = WorkerProcess(partial(_dry_run_scenario_setup, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S)
+                process = WorkerProcess(
+                    partial(_try_loading_data_and_models, specs), "fedsim-trial", SHUTDOWN_TIMEOUT_S
+                )
             process.is_running(None)
     finally:
         code = CRASH_EXIT_CODE if process is None else process.stop()
     return code == 0
 
 
-def _dry_run_scenario_setup(specs: Sequence[tuple[Any, str, Sequence[HashedInputFile]]], connection: Connection) -> int:
+def _try_loading_data_and_models(
+    specs: Sequence[tuple[Any, str, Sequence[HashedInputFile]]], connection: Connection
+) -> int:
     """Load the data and model of each scenario without training. Return the exit code 0 if that succeeded."""
     from fedsim.engine.experiment import build_experiment
 
@@ -250,14 +257,14 @@ def _is_study_worth_parallelizing(jobs: Sequence[RunJob], runner: SequentialRunn
         return False
 
 
-def _wait_for_worker(workers: Sequence[_Worker]) -> list[_Worker]:
+def _wait_for_worker(workers: Sequence[_StudyWorker]) -> list[_StudyWorker]:
     """Wait until at least one busy worker process has sent a result or died, and return those workers."""
     busy = [worker for worker in workers if worker.is_busy]
     answers = wait([worker.connection for worker in busy])
     return [worker for worker in busy if worker.connection in answers]
 
 
-class _Worker:
+class _StudyWorker:
     """One worker process of a study and the runs that it is executing. The process is restarted if it dies."""
 
     def __init__(self, signals: StopSignals, hosts: int, gpu: str | None = None) -> None:
@@ -278,14 +285,14 @@ class _Worker:
         if self._process is None or not self._process.is_running():
             self.stop()
             with self._signals.defer_signals():  # An interrupt here would leave an untracked process.
-                self._start()
+                self._start_process()
         sent = {
             index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite)
             for index, job in jobs.items()
         }
         self.connection.send(sent)
 
-    def _start(self) -> None:
+    def _start_process(self) -> None:
         self._process = WorkerProcess(
             partial(_execute_jobs_from_parent, self._hosts, self._gpu), "fedsim-worker", SHUTDOWN_TIMEOUT_S
         )
@@ -304,7 +311,7 @@ class _Worker:
                 folder = self._jobs.pop(index).folder
                 results.append((index, RunResult(folder, status, read_summary_or_empty(folder), exit_code, error)))
         except (EOFError, ConnectionResetError):
-            reason, unfinished, self._jobs = self._describe_exit(), self._jobs, {}
+            reason, unfinished, self._jobs = self._describe_why_process_ended(), self._jobs, {}
             if self._has_several_jobs:
                 return results, unfinished
             for index, job in unfinished.items():
@@ -313,7 +320,7 @@ class _Worker:
                 )
         return results, {}
 
-    def _describe_exit(self) -> str:
+    def _describe_why_process_ended(self) -> str:
         assert self._process is not None, "a job has a process"
         code = self._process.stop(SHUTDOWN_TIMEOUT_S)
         self._process, self.connection = None, None

@@ -76,8 +76,8 @@ def test_each_gpu_gets_one_worker(monkeypatch):
         worker._gpu = None  # The machine may have only one GPU.
         original(worker)
 
-    original = workers._Worker._start
-    monkeypatch.setattr(workers._Worker, "_start", start)
+    original = workers._StudyWorker._start_process
+    monkeypatch.setattr(workers._StudyWorker, "_start_process", start)
     monkeypatch.setattr("fedsim.clients.gpu.list_visible_gpus", lambda: ["3", "5"])
     assert {one["status"] for one in compare("study", {"kind": "auto"})} == {"completed"}
     assert started == ["3", "5"]

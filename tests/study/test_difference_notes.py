@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim.scenario import load
-from fedsim.study.compare import _hash_shared_scenario_sections
+from fedsim.study.compare import _hash_sections_that_must_match
 
 SCENARIO = """\
 name: adapters
@@ -28,4 +28,4 @@ def test_lora_training_options_do_not_count_as_other_initial_parameters(tmp_path
     (tmp_path / "net.py").write_text(NET)
     (tmp_path / "scenario.yaml").write_text(SCENARIO)
     default, changed = (load(tmp_path / "scenario.yaml", overrides) for overrides in ([], [f"model.lora.{override}"]))
-    assert (_hash_shared_scenario_sections(default, ()) == _hash_shared_scenario_sections(changed, ())) == is_same_model
+    assert (_hash_sections_that_must_match(default, ()) == _hash_sections_that_must_match(changed, ())) == is_same_model

@@ -74,10 +74,10 @@ def check_claim(claim: Claim, values: Sequence[float], other_values: Sequence[fl
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
-    return _decide_claim_from_difference(claim, paired_difference(values, reference), len(values))
+    return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference), len(values))
 
 
-def _decide_claim_from_difference(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
+def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> ClaimResult:
     low, high = difference.low, difference.high
     if difference.count < 2:
         reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
@@ -98,11 +98,12 @@ def check_rounds_to_target_claim(
 ) -> ClaimResult:
     """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
 
-    If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
-    without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
+    If every run reached the target, the paired t-test decides. Otherwise the mean difference in rounds is unknown, and
+    the permutation log-rank test decides. That test applies only if the claim states no margin or ratio. It needs at
+    least four seeds to reach p < 0.05.
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
-        return _decide_claim_from_difference(
+        return _decide_verdict_on_paper_claim(
             claim, compute_extra_rounds_to_target(rounds, other_rounds, claim.times), len(rounds)
         )
     # There is no mean difference, but the test uses all seeds.
@@ -122,8 +123,8 @@ def check_rounds_to_target_claim(
 def check_claimed_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -> ClaimResult:
     """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
 
-    A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
-    show that more rounds are needed than the number, but never that fewer are enough.
+    If a run never reached the target, its last round is used as a lower bound on the rounds needed. Such a run can show
+    that the method needs more rounds than the claimed number. It can never show that the method needs fewer.
 
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
     >>> check_claimed_rounds_limit(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
@@ -134,7 +135,7 @@ def check_claimed_rounds_limit(claim: Claim, rounds: Sequence[RoundsToTarget]) -
     limit = float(claim.comparison_baseline)
     latest = paired_difference([run.round for run in rounds], [limit] * len(rounds))
     earliest = paired_difference([run.earliest_round_reaching_target for run in rounds], [limit] * len(rounds))
-    result = _decide_claim_from_difference(claim, replace(latest, low=earliest.low), len(rounds))
+    result = _decide_verdict_on_paper_claim(claim, replace(latest, low=earliest.low), len(rounds))
     missed = sum(run.censored for run in rounds)
     if not missed:
         return result

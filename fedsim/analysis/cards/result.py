@@ -137,11 +137,14 @@ class PaperReproductionResult:
     @property
     def tables(self) -> list[TextTable]:
         """The result tables: the paper's claims, its published numbers, and the measured metrics."""
-        return [self.claims_table, *(table for _, table in self._measurement_tables)]
+        return [self.claims_table, *(table for _, table in self._published_and_measured_tables)]
 
     @cached_property
-    def _measurement_tables(self) -> list[tuple[str, TextTable]]:
-        """The tables of a paper's published numbers and of the reproduced results, each with its metric's name."""
+    def _published_and_measured_tables(self) -> list[tuple[str, TextTable]]:
+        """The tables that list a paper's published numbers and the values that fedsim measured when reproducing them.
+
+        Each table is paired with the name of its metric.
+        """
         names = [
             *(measure.name for measure in self.comparison.measures),
             *[ROUNDS_TO_TARGET] * (self.comparison.target is not None),
@@ -174,16 +177,15 @@ class PaperReproductionResult:
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data_hashes),
             "schedules": self._collect_participation_hashes(),
-            "tables": [{"metric": metric, **vars(table)} for metric, table in self._measurement_tables],
+            "tables": [{"metric": metric, **vars(table)} for metric, table in self._published_and_measured_tables],
             "comparison": comparison,
         }
 
     def _collect_participation_hashes(self) -> dict[str, str]:
-        """Return, by seed, a hash of which clients took part in each round of a paper reproduction, for card.json.
+        """Return a hash of each run's participation schedule, for the result file (card.json) of a paper reproduction.
 
-        A compared variant that changes the experimental setting has its own entry, keyed by its label and the seed.
-
-        The key is the seed. For a variant with a different setting, the key is its label and the seed.
+        The dict is keyed by seed, since strategies with the same seed share a schedule. A compared variant with
+        different experimental conditions has its own entries, with the key "LABEL SEED".
         """
         hashes: dict[str, str] = {}
         for entry in self.comparison.entries:

@@ -152,7 +152,10 @@ class CurveFigure:
         )
 
     def render(self, kind: FigureFormat, only: MetricSubplot | None = None) -> bytes:
-        """Return the figure, or the single subplot `only`, as PDF, SVG, PNG or HTML. PDF and SVG are paper-sized."""
+        """Return a figure of metric curves as PDF, SVG, PNG or HTML. PDF and SVG figures are sized for a paper.
+
+        If `only` is given, just that subplot is drawn.
+        """
         title, panels = escape_control_characters(self.title), self.panels if only is None else [only]
         if kind == "png":
             return render_panels_png(title, panels)
@@ -166,7 +169,7 @@ class CurveFigure:
 
 
 def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) -> None:
-    """Write figure.pdf for the runs of a comparison or sweep. Logs a warning if they lack a requested metric."""
+    """Plot the metric curves of a comparison or sweep to figure.pdf. Log a warning if no run has a requested metric."""
     ids = [str(run.summary["run"]) for run in runs if "store" in run.summary]
     if ids:
         with open_database_for_reading(folder) as store:

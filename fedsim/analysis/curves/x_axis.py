@@ -52,7 +52,7 @@ def convert_metric_to_x_coordinates(metric: str, series: MetricSeries) -> Metric
 def plot_against_bytes(panel: MetricSubplot, sent: Mapping[str, Sequence[MetricSeries]]) -> MetricSubplot | None:
     """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much.
 
-    `sent` maps each label to one series of bytes per round for each seed.
+    `sent` holds the bytes sent in each round, by strategy label and then for each seed.
     """
     curves = {
         label: replace_rounds_axis_with_metric(curve, BYTES_UP, sent[label]) for label, curve in panel.curves.items()

@@ -14,7 +14,10 @@ Vector = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class ChartAxis:
-    """An axis of an HTML chart, from `low` to `high`. The limits are finite and distinct, and positive if `log`."""
+    """An axis of an HTML chart that covers the values from `low` to `high`, on a logarithmic scale if `log` is True.
+
+    The two limits are finite and distinct. On a logarithmic scale, they are also positive.
+    """
 
     low: float
     high: float

@@ -24,7 +24,9 @@ Vector = npt.NDArray[np.float64]
 def render_line_chart_html(panel: MetricSubplot, labels: Sequence[str]) -> str:
     """Return an HTML line chart of mean curves with confidence bands. A label's index in `labels` sets its color."""
     log_floor = panel.log_y_axis_lower_limit
-    drawn = {label: _keep_points_for_log_axis(curve) if log_floor else curve for label, curve in panel.curves.items()}
+    drawn = {
+        label: _drop_nonpositive_curve_points(curve) if log_floor else curve for label, curve in panel.curves.items()
+    }
     x = ChartAxis.from_values(
         np.concatenate([c.rounds for c in drawn.values()]), integer_ticks=panel.x_axis == "round", margin=0.0
     )
@@ -66,7 +68,10 @@ def render_line_chart_html(panel: MetricSubplot, labels: Sequence[str]) -> str:
 
 
 def render_forest_plot(panel: ForestPlot, labels: Sequence[str]) -> str:
-    """Return an HTML chart of the strategies' differences to the baseline. A filled dot is significant."""
+    """Return an HTML chart that shows each strategy's difference to the baseline as a dot with a confidence interval.
+
+    A filled dot marks a statistically significant difference.
+    """
     ends = [
         0.0,
         *(end for difference in panel.rows.values() for end in (difference.low, difference.mean, difference.high)),
@@ -102,7 +107,7 @@ def _wrap_in_html_figure(title: str, body: str, description: str) -> str:
     )
 
 
-def _keep_points_for_log_axis(curve: ConfidenceBand) -> ConfidenceBand:
+def _drop_nonpositive_curve_points(curve: ConfidenceBand) -> ConfidenceBand:
     positive = curve.mean > 0
     return ConfidenceBand(*(getattr(curve, name)[positive] for name in ("rounds", "mean", "low", "high", "count")))
 

@@ -71,7 +71,9 @@ class PhaseDiagramCell:
 
     @cached_property
     def log_update_errors(self) -> dict[str, Vector]:
-        """The logarithm of each strategy's error against the full-participation update, per seed.
+        """The logarithm of each strategy's update error, per seed, in one cell of a grid of settings.
+
+        The error is measured against the server update that full participation would give.
 
         Statistics use logarithms because the errors vary by orders of magnitude.
         """
@@ -81,17 +83,19 @@ class PhaseDiagramCell:
         }
 
     def compute_mean_update_error(self, label: str) -> ConfidenceInterval:
-        """Return a strategy's error against the full-participation update, with its 95% confidence interval.
+        """Return the squared error of a strategy's server update in one cell of a grid of experimental settings.
 
-        The value is the geometric mean over seeds.
+        The error is measured against the update that full client participation would give. The result is the geometric
+        mean over seeds, with its 95% confidence interval.
         """
         return _exponentiate_log_interval(t_interval(self.log_update_errors[label]))
 
     @cached_property
     def strategies_by_update_error(self) -> list[str]:
-        """The strategies' labels, ordered from lowest to highest update error in one cell of a grid of settings.
+        """The labels of the strategies in one cell of a grid of settings, from lowest to highest update error.
 
-        Strategies without results are left out.
+        The error is measured against the update that full participation would give. Strategies without results are left
+        out.
         """
         means = {label: t_interval(logs).mean for label, logs in self.log_update_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
@@ -112,7 +116,10 @@ class PhaseDiagramCell:
 
     @property
     def winner(self) -> str | None:
-        """The strategy whose update is closest to the full-participation update, or None without a significant lead."""
+        """The best strategy in one cell of a grid of settings, or None if its lead is not statistically significant.
+
+        The best strategy is the one whose server update is closest to the update that full participation would give.
+        """
         clear = all(margin.low > 1 for margin in self.error_ratios_to_best_strategy.values())
         return self.strategies_by_update_error[0] if self.strategies_by_update_error and clear else None
 
@@ -126,8 +133,8 @@ def _exponentiate_log_interval(interval: ConfidenceInterval) -> ConfidenceInterv
 def find_cells_where_winner_changes(cells: Sequence[PhaseDiagramCell]) -> list[tuple[PhaseDiagramCell, str, str]]:
     """Find the cells in a 2-D grid of settings whose best strategy differs from that of a neighboring cell.
 
-    Returns each distinct (cell, its best strategy, the neighbor's best strategy).
-    Cells are neighbors if they are adjacent in a row or column after the cells without a winner are removed.
+    Returns distinct tuples of (cell, its best strategy, the neighbor's best strategy). Cells in which no strategy is
+    significantly best are skipped. A cell's neighbors are the nearest remaining cells in its row and column.
     """
     lines: dict[tuple[str, int], list[PhaseDiagramCell]] = {}
     for cell in sorted(cells, key=lambda cell: (cell.row, cell.column)):

@@ -46,7 +46,8 @@ class BestStrategyPredictionCheck:
     def log_distance_ratio(self) -> ConfidenceInterval:
         """The log ratio of two strategies' distances to the model trained with full participation, paired over seeds.
 
-        A negative value means that the predicted winner ended closer.
+        The numerator belongs to the strategy that `fedsim phase` predicted to be best, and the denominator to its
+        competitor. A negative value therefore confirms the prediction.
         """
         # A distance of 0 has no logarithm.
         better, other = (np.log(np.maximum(distances, np.finfo(float).tiny)) for distances in self.distances)
@@ -84,7 +85,9 @@ class PredictionConfirmationRate:
         )
 
     def __str__(self) -> str:
-        """Format the number of confirmed predictions, with a 95% Wilson (1927) interval for their proportion.
+        """Format how many training experiments confirmed the strategy that `fedsim phase` predicted to be best.
+
+        The text includes a 95% Wilson (1927) confidence interval for the proportion.
 
         >>> str(PredictionConfirmationRate(9, 10, 0)), str(PredictionConfirmationRate(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
@@ -142,35 +145,41 @@ class PhaseMap:
 
     @property
     def averaged_updates_label(self) -> str:
-        """A phrase for plot titles, such as "the mean of 5 updates", that names the quantity whose error is plotted.
+        """Text for the title of a phase map, such as "the mean of 5 updates".
 
-        `fedsim phase` ranks strategies by the error of the mean of this many server updates.
+        `fedsim phase` averages several server updates of a strategy, and measures the error of that average against the
+        full-participation update. This text says how many updates are averaged.
         """
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
     def predictions_confirmed_by_distance(self) -> PredictionConfirmationRate:
-        """How often training confirmed the predicted best strategy, judged by the distance to a reference model.
+        """How often training confirmed the strategy that `fedsim phase` predicted to be best, judged by model distance.
 
-        The reference is trained with full participation. The strategy must end closer to it than its competitor.
+        The predicted strategy and a competitor each train a model. The prediction is confirmed if the predicted
+        strategy's model ends closer to a reference model trained with full participation.
         """
         return PredictionConfirmationRate.from_paired_differences([trial.log_distance_ratio for trial in self.trials])
 
     @property
     def predictions_confirmed_by_loss(self) -> PredictionConfirmationRate:
-        """How often the strategy with the lowest update error also trained to a lower test loss than its competitor."""
+        """How often training confirmed the strategy that `fedsim phase` predicted to be best, judged by test loss.
+
+        The predicted strategy and a competitor each train a model. The prediction is confirmed if the predicted
+        strategy ends with the lower test loss.
+        """
         return PredictionConfirmationRate.from_paired_differences([trial.loss_difference for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
-        """A DataFrame with the bias, variance and error of each strategy in each cell of the grid.
+        """A DataFrame with the bias, variance and error of each strategy's server update, for each setting in a grid.
 
         The values are relative to the squared norm of the update under full participation.
         """
         import pandas as pd
 
         return pd.DataFrame(
-            [_build_strategy_error_row(self, cell, label) for cell in self.cells for label in self.strategies]
+            [_build_update_error_table_row(self, cell, label) for cell in self.cells for label in self.strategies]
         )
 
     @property
@@ -213,21 +222,21 @@ class PhaseMap:
         rows = []
         for row in reversed(range(len(self.y.values))):
             line = [cell for cell in self.cells if cell.row == row]
-            rows.append((str(self.y.values[row]), *(_choose_best_strategy_letter(cell, letters) for cell in line)))
+            rows.append((str(self.y.values[row]), *(_abbreviate_best_strategy_in_cell(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
         title = f"lowest squared error of {self.averaged_updates_label}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
-def _choose_best_strategy_letter(cell: PhaseDiagramCell, letters: Mapping[str, str]) -> str:
+def _abbreviate_best_strategy_in_cell(cell: PhaseDiagramCell, letters: Mapping[str, str]) -> str:
     if not cell.strategies_by_update_error:
         return "–"
     letter = letters.get(cell.strategies_by_update_error[0], "?")
     return letter if cell.winner is not None else letter.lower()
 
 
-def _build_strategy_error_row(phase_map: PhaseMap, cell: PhaseDiagramCell, label: str) -> dict[str, Any]:
+def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, label: str) -> dict[str, Any]:
     errors, error, margin = (
         cell.errors[label],
         cell.compute_mean_update_error(label),

@@ -44,7 +44,7 @@ def render_phase_map(phase_map: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _draw_grid_cell(axes, cell, phase_map.strategies)
         for label in phase_map.strategies:
             _label_best_strategy_region(axes, label, phase_map.cells)
-        _mark_cells_tested_by_training(axes, phase_map)
+        _mark_cells_with_tested_winner(axes, phase_map)
         _label_axes(axes, phase_map.x, phase_map.y)
         subject = phase_map.averaged_updates_label
         axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(phase_map.name)}")
@@ -136,7 +136,7 @@ def _group_adjacent_cells(cells: Sequence[PhaseDiagramCell]) -> list[list[PhaseD
     return regions
 
 
-def _mark_cells_tested_by_training(axes: Axes, phase_map: PhaseMap) -> None:
+def _mark_cells_with_tested_winner(axes: Axes, phase_map: PhaseMap) -> None:
     """Mark the cells in a plot of the best strategy per setting where training tested the prediction.
 
     A dot means that training confirmed the predicted best strategy, and a cross that it did not.

@@ -68,7 +68,7 @@ def data(
         return
     summary = summarize_labels(dataset)
     if out is not None and not summary.label_counts.shape[1]:
-        raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot; omit --out")
+        raise ScenarioError("--out: the dataset has no class labels to plot; omit --out")
     _print_partition(loaded, dataset, summary)
     if out is not None:
         from fedsim.data.partition_plot import plot_partition

@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.plugins.entry_points import find_entry_points
 
 
-def _collect_component_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
+def _collect_listable_categories() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
     """Return the categories that `fedsim list` can show, such as strategies and datasets.
 
     Each category has the scenario key that selects one of its components, and a function that lists them.
@@ -65,7 +65,7 @@ def listing(
     """
     from fedsim.scenario.error_messages import did_you_mean
 
-    catalogs = _collect_component_catalogs()
+    catalogs = _collect_listable_categories()
     if what is not None and what not in catalogs:
         raise ScenarioError(
             f"unknown category {what!r}; choose from {', '.join(catalogs)}{did_you_mean(what, catalogs)}"

@@ -100,7 +100,10 @@ def new(
 
 
 def _choose_schema_path(path: Path) -> Path:
-    """Return the path of the JSON Schema for a new scenario file. A fedsim `schema.json` in its folder is reused."""
+    """Return the path of the JSON Schema that a new scenario file will refer to.
+
+    If the scenario's folder already has a `schema.json` written by fedsim, that file is reused.
+    """
     shared = path.with_name("schema.json")
     is_fedsim_schema = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")
     return shared if is_fedsim_schema else path.with_name(SCHEMA_FILE)

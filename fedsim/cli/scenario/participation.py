@@ -53,7 +53,7 @@ def participation(
     from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
-        _fit_process_to_availability_trace(trace, kind, round_s, rounds, out, set)
+        _fit_participation_model_to_trace(trace, kind, round_s, rounds, out, set)
         return
     only_for_fit = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
     for name, value in only_for_fit.items():
@@ -152,7 +152,7 @@ def _describe_participation_process(config: Any) -> str:
     return ", ".join(filter(None, parts))
 
 
-def _fit_process_to_availability_trace(
+def _fit_participation_model_to_trace(
     trace: str | None,
     kind: str | None,
     round_s: float | None,

@@ -100,12 +100,12 @@ def _describe_time_estimate(estimate: RunEstimate) -> list[str]:
         return ["time    not estimated: no rounds were run"]
     rounds = f"{estimate.scenario.rounds:,} rounds, {estimate.num_evaluations:,} evaluations"
     return [
-        f"time    {_format_duration(speed.round_s)} per round {_describe_measured_timings(speed)}",
+        f"time    {_format_duration(speed.round_s)} per round {_describe_trial_run_timings(speed)}",
         f"        {_format_duration(estimate.total_s)} in total: {rounds}",
     ]
 
 
-def _describe_measured_timings(speed: TrialRunTimings) -> str:
+def _describe_trial_run_timings(speed: TrialRunTimings) -> str:
     return (
         f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
         f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} per evaluation"

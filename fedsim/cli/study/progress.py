@@ -47,8 +47,8 @@ WARNING_DEPENDENCIES = {
 def print_scenario_warnings(scenario: Scenario, axes: Iterable[str] = ()) -> None:
     """Print the configuration warnings for the scenario of a comparison or sweep, as `fedsim run` does.
 
-    `axes` are the dotted keys that the study varies. Warnings that depend on their sections are skipped, because the
-    values are not final.
+    `axes` are the scenario keys that the study varies, such as `client.lr`. Warnings about the sections that contain
+    these keys are skipped, because each run will change those sections.
     """
     from fedsim.scenario import find_warnings
 

@@ -35,7 +35,10 @@ def keep_ray_session_open() -> Iterator[None]:
 
 
 def disconnect() -> None:
-    """Close the Ray session that a study keeps open. A process can have only one, and the next run may open its own."""
+    """Close the connection to Ray that a comparison or sweep keeps open between its runs.
+
+    A process can have only one Ray connection, and the next run may need to open a different one.
+    """
     session = _open_session.get()
     if session is not None:
         session.close()

@@ -69,13 +69,13 @@ def run_on_cluster(
 ) -> None:
     """Execute a study's runs on a Ray cluster, with at most `parallel` tasks at a time (None: one task per core).
 
-    An autoscaler is asked for one core per job, or for `parallel` cores.
+    If the cluster has an autoscaler, fedsim asks it for `parallel` cores, or by default for one core per run.
 
     Raises
     ------
     ClusterLostError : the cluster is unreachable, has other software versions, or is lost.
     CapacityError : the cluster has no core, and none joins in time.
-    Stopped : a signal arrived. The machines have saved their runs.
+    Stopped : the user interrupted the study. The machines have saved their runs.
     """
     report = on_progress or log.info
     with signals.install_handlers(), connected_to_cluster(address):
@@ -93,9 +93,10 @@ def run_on_cluster(
 
 
 def _count_cluster_cores(wanted: int, report: ProgressCallback, *, grow: bool) -> int:
-    """Return the number of CPU cores in the Ray cluster, up to `wanted`.
+    """Return the number of CPU cores in the Ray cluster, or `wanted` if the cluster has more cores than that.
 
-    Waits until there is at least one. With `grow`, it also asks the autoscaler for more and waits for them.
+    The function waits until the cluster has at least one core. If `grow` is True, it also asks Ray's autoscaler for
+    more cores and waits for them.
     """
     from fedsim.backends.ray.cluster import choose_number_of_hosts
 
@@ -121,7 +122,7 @@ def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool)
 
 
 @dataclass(frozen=True)
-class _RayTaskRunGroup:
+class _RunsInOneRayTask:
     """Runs that are sent to the cluster as one Ray task, and the number of times that their process has died."""
 
     jobs: JobsByIndex
@@ -129,7 +130,7 @@ class _RayTaskRunGroup:
 
 
 class _ClusterRunDispatcher:
-    """Sends groups of runs to the machines of a cluster and stores the results."""
+    """Sends the training runs of a comparison or sweep to a Ray cluster, and saves their results on this machine."""
 
     def __init__(
         self,
@@ -149,16 +150,19 @@ class _ClusterRunDispatcher:
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_remote_task)
         self._loss_detector = ClusterFailureDetector("run the same command again to continue with the remaining runs")
         self._inputs = InputFileUploader(ray.put)
-        self._running: dict[Any, _RayTaskRunGroup] = {}
+        self._running: dict[Any, _RunsInOneRayTask] = {}
         self._store_failed = False
 
     def run(self, groups: list[JobsByIndex], cores: int) -> None:
-        """Send groups of runs to the cluster until all have ended. `cores` is the initial number of cores."""
+        """Send groups of training runs to the Ray cluster, and wait until all runs have ended.
+
+        `cores` is the number of CPU cores that the cluster has at the start.
+        """
         import ray
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
             clean_up_study(folder)
-        waiting = deque(map(_RayTaskRunGroup, groups))
+        waiting = deque(map(_RunsInOneRayTask, groups))
         try:
             while waiting or self._running:
                 remaining = len(waiting) + len(self._running)
@@ -168,7 +172,7 @@ class _ClusterRunDispatcher:
                     cores, _count_cluster_cores(min(remaining, self._parallel or remaining), self._report, grow=False)
                 )
                 while waiting and len(self._running) < cores:
-                    self._send(waiting.popleft())
+                    self._submit_run_group_to_ray(waiting.popleft())
                 ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
                 self._loss_detector.check()
                 for task in ready:
@@ -181,7 +185,7 @@ class _ClusterRunDispatcher:
                 self._interrupt_ray_tasks()
             raise
 
-    def _send(self, group: _RayTaskRunGroup) -> None:
+    def _submit_run_group_to_ray(self, group: _RunsInOneRayTask) -> None:
         jobs = {
             index: replace(job, scenario=_point_scenario_to_study_database(job)) for index, job in group.jobs.items()
         }
@@ -201,7 +205,7 @@ class _ClusterRunDispatcher:
         )
         self._running[self._task.remote(task)] = group
 
-    def _receive_results(self, task: Any) -> Iterator[_RayTaskRunGroup]:
+    def _receive_results(self, task: Any) -> Iterator[_RunsInOneRayTask]:
         """Save the results of the runs that a Ray task returned, and yield the groups of runs that must be retried."""
         import ray
         from ray.exceptions import RayError, RayTaskError
@@ -212,10 +216,12 @@ class _ClusterRunDispatcher:
         except RayTaskError as error:
             if isinstance(error.cause, FedsimError):
                 raise error.cause from error
-            yield from self._retry_lost_runs(group, f"{type(error.cause).__name__}: {error.cause}")
+            yield from self._retry_runs_after_worker_crash(group, f"{type(error.cause).__name__}: {error.cause}")
         except RayError as error:
             self._loss_detector.check(thoroughly=True)
-            yield from self._retry_lost_runs(group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}")
+            yield from self._retry_runs_after_worker_crash(
+                group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
+            )
         else:
             stopped = {}
             for index, run in runs.items():
@@ -225,9 +231,11 @@ class _ClusterRunDispatcher:
                 else:
                     self._on_result(index, result)
             if stopped:
-                yield from self._retry_lost_runs(replace(group, jobs=stopped), "the process received a stop signal")
+                yield from self._retry_runs_after_worker_crash(
+                    replace(group, jobs=stopped), "the process received a stop signal"
+                )
 
-    def _retry_lost_runs(self, group: _RayTaskRunGroup, cause: str) -> Iterator[_RayTaskRunGroup]:
+    def _retry_runs_after_worker_crash(self, group: _RunsInOneRayTask, cause: str) -> Iterator[_RunsInOneRayTask]:
         """Yield the groups of runs to send to the cluster again after their process died.
 
         The runs are first retried together and then one by one, so that only the run that causes the crash fails.
@@ -238,7 +246,7 @@ class _ClusterRunDispatcher:
             yield replace(group, lost=lost)
         elif count > 1:
             self._report(f"restarting {count} runs separately, because their process was lost again: {cause}")
-            yield from (_RayTaskRunGroup({index: job}) for index, job in group.jobs.items())
+            yield from (_RunsInOneRayTask({index: job}) for index, job in group.jobs.items())
         else:
             for index, job in group.jobs.items():
                 text = f"the run's process on the cluster was lost {lost} times: {cause}"
@@ -251,13 +259,16 @@ class _ClusterRunDispatcher:
         try:
             if run.files:
                 replace_run_folder_files(run.files, job.folder)
-                self._write_metrics(job)
+                self._write_run_metrics_to_database(job)
         except FedsimError as error:
             return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), error.exit_code, str(error))
         return RunResult(job.folder, run.status, read_summary_or_empty(job.folder), run.exit_code, run.error)
 
-    def _write_metrics(self, job: RunJob) -> None:
-        """Write a run's buffered metrics to the database. If that fails, a later run or study writes them."""
+    def _write_run_metrics_to_database(self, job: RunJob) -> None:
+        """Write a run's buffered metrics to the results database.
+
+        If writing fails, the metrics stay buffered on disk, and a later run or study writes them.
+        """
         store = _point_scenario_to_study_database(job).metrics.store or job.folder.absolute().parent / DATABASE_FILE
         try:
             write_spool_file_to_database(job.folder / SPOOL_FILE, store)

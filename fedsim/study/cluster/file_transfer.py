@@ -63,9 +63,10 @@ def replace_run_folder_files(files: FileContents, folder: Path) -> None:
 
 
 class InputFileUploader:
-    """Uploads the input files of a study to a Ray cluster, each only once, however many runs and machines read it.
+    """Uploads the input files of a comparison or sweep, such as datasets, to a Ray cluster.
 
-    `put` uploads a file's content and returns a reference to it.
+    Each file is uploaded only once, even if many runs and machines read it. The argument `put` is a function like
+    `ray.put`, which uploads a file's content and returns a reference to it.
     """
 
     def __init__(self, put: Callable[[bytes], Any]) -> None:

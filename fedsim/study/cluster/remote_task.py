@@ -44,7 +44,10 @@ class RemoteTask:
 
 @dataclass(frozen=True)
 class FinishedRun:
-    """The status and files of a run that a cluster machine returns. After a signal, the status is "interrupted"."""
+    """The result that a machine in a Ray cluster sends back for one training run: the run's status and output files.
+
+    If a signal such as SIGTERM stopped the run, the status is "interrupted".
+    """
 
     status: str
     exit_code: int

@@ -92,7 +92,10 @@ class Profiler(Sink):
         self.end_time = 0.0
 
     def mark_phase_start(self, phase: str, round: int) -> None:
-        """Record the current time as the start of a phase of a round. The run calls this at every phase."""
+        """Record the current time as the start of one phase of a round, such as training or evaluation.
+
+        A profiled run calls this method whenever it enters a new phase.
+        """
         marks = self.phase_times.setdefault(round, _RoundPhaseTimestamps())
         marks.times[phase] = perf_counter()
         loop = None if self.session is None else self.session.loop

@@ -28,8 +28,8 @@ TimelineBar = tuple[str, float, float]
 def build_timeline_bars(timing: RoundProfile) -> dict[str, list[TimelineBar]]:
     """Return, for each process, the (phase, start, duration) bars of a timeline chart of one profiled round.
 
-    A worker alternates between training clients and summing their updates, but the two phases are drawn as two blocks.
-    All transfer time is drawn before the workers start.
+    The chart is simplified in two ways. A worker really alternates between training clients and summing their updates,
+    but each of these phases is drawn as one bar. All time spent on communication is drawn before the workers start.
     """
     driver = timing.phases.get("driver", {})
     begin = driver.get("choose", 0.0) + driver.get("ship", 0.0)

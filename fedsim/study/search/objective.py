@@ -10,7 +10,9 @@ from fedsim.scenario import EarlyStoppingConfig, Scenario
 
 
 def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
-    """Return early-stopping settings without their target value. Runs that all stop at one value cannot be ranked.
+    """Return early-stopping settings without the rule that stops a run when its metric reaches a target value.
+
+    A hyperparameter search needs this, because it cannot rank runs that all stop at the same metric value.
 
     >>> remove_early_stopping_target(EarlyStoppingConfig(metric="test_loss", target=0.1)) is None
     True

@@ -83,9 +83,11 @@ class TrialScorer:
         return order[0] if order else None
 
     def compute_pruning_thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
-        """Return (round, value) pairs for median pruning: a trial stops if it is worse than that value in that round.
+        """Return the (round, metric value) thresholds at which a hyperparameter search stops (prunes) a poor trial.
 
-        The values are the medians of the finished trials. Early rounds and the final round `last` have no threshold.
+        A trial stops if its metric in that round is worse than the threshold. Each threshold is the median of the
+        finished trials in that round. Early rounds have no threshold, and neither has `last`, the final round of a
+        trial.
         """
         if len(self.finished_curves) < MIN_TRIALS_FOR_PRUNING:
             return ()
@@ -94,7 +96,9 @@ class TrialScorer:
         return tuple((round, median(curve[round] for curve in self.finished_curves)) for round in rounds)
 
     def score(self, runs: Sequence[RunResult], stop: EarlyStoppingConfig | None) -> TrialScore:
-        """Score a trial from its runs. A diverged run makes it the worst trial, and a failed run leaves it unscored.
+        """Return the score of one trial of a hyperparameter search, computed from the trial's run for each seed.
+
+        If a run diverged, the trial ranks worst. If a run failed, the trial gets no score.
 
         Raises
         ------
@@ -140,9 +144,10 @@ class TrialScorer:
 
 
 def generate_trials(scenario: Scenario, search: ParsedHyperparameterSearch, scorer: TrialScorer) -> TrialGenerator:
-    """Yield the runs of a hyperparameter search batch by batch. The caller returns each batch's results with `send`.
+    """Yield the runs of a hyperparameter search batch by batch.
 
-    Values that are proposed again are not run again.
+    The caller executes each batch, and passes the results back with the generator's `send` method. If Optuna proposes
+    the same hyperparameter values twice, they are trained only once.
 
     Raises
     ------
@@ -194,7 +199,10 @@ def _create_optuna_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
 
 
 def _build_search_space(base: Scenario, search: ParsedHyperparameterSearch) -> dict[str, BaseDistribution]:
-    """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
+    """Return the Optuna distribution of each hyperparameter in a search.
+
+    For a list of candidate values, Optuna samples an index into the list, because the values can have any type.
+    """
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     space: dict[str, BaseDistribution] = {}
@@ -209,7 +217,10 @@ def _build_search_space(base: Scenario, search: ParsedHyperparameterSearch) -> d
 
 
 def _is_integer_only_key(base: Scenario, key: str, axis: SearchRange) -> bool:
-    """Return whether a scenario key accepts only integers, by testing a fractional value from its search range."""
+    """Return whether a hyperparameter accepts only integers.
+
+    The test sets the hyperparameter to a fractional value from its search range, and validates the scenario.
+    """
     return (
         axis.low.is_integer() and axis.high.is_integer() and not is_scenario_valid_with_value(base, key, axis.low + 0.5)
     )
@@ -253,7 +264,10 @@ def _add_pruning_thresholds(
 
 
 def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: TrialScore, sign: int) -> None:
-    """Report a trial's result to Optuna, multiplied by `sign` so that higher is better."""
+    """Report the score of a hyperparameter search trial to Optuna, which maximizes it.
+
+    The score is multiplied by `sign`: 1 for a metric such as accuracy, and -1 for a metric such as loss.
+    """
     from optuna.trial import TrialState
 
     for round, value in score.curve.items():

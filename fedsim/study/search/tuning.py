@@ -184,7 +184,7 @@ def build_tuning_grid(
         for key in request.axes:
             if _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
-            elif any(_do_scenario_keys_overlap(key, explicit) for explicit in explicit_keys[label]):
+            elif any(_are_scenario_keys_equal_or_nested(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
     _reject_untunable_keys(request.axes, scenarios, skip_reasons)
     tuned = {label: [key for key in request.axes if (label, key) not in skip_reasons] for label in scenarios}
@@ -227,7 +227,7 @@ def _build_hyperparameter_candidate(
     )
 
 
-def _do_scenario_keys_overlap(first: str, second: str) -> bool:
+def _are_scenario_keys_equal_or_nested(first: str, second: str) -> bool:
     """Return whether two scenario keys are equal, or one is inside the other, as `client.lr` is inside `client`.
 
     An alias of a key counts as the key itself.
@@ -239,7 +239,8 @@ def _do_scenario_keys_overlap(first: str, second: str) -> bool:
 def _config_lacks_key(config: Any, key: str) -> bool:
     """Return whether a dotted key, such as `strategy.beta`, does not exist in a config object.
 
-    Only dataclasses are checked. Below any other value, every key is assumed to exist.
+    The lookup follows only dataclass fields. If it reaches another kind of value, such as a dict, the rest of the key
+    is assumed to exist.
     """
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
@@ -326,7 +327,7 @@ def run_grid_search(
     )
     outcomes = [results[index] for index in range(len(plan))]
     _raise_if_runs_failed(plan, outcomes)
-    metric = grid.request.metric or _choose_default_metric(outcomes)
+    metric = grid.request.metric or _choose_default_tuning_metric(outcomes)
     final_values = [_read_final_metric_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(run_values)) if run_values else nan for run_values in final_values]
     averaged = min((len(run_values) for run_values in final_values if run_values), default=last)
@@ -350,7 +351,10 @@ def run_grid_search(
 
 
 def _raise_if_runs_failed(plan: Sequence[tuple[TuningCandidate, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
-    """Raise TuningError if a tuning run failed, which leaves its settings unscored. Divergence is a valid result."""
+    """Raise TuningError if a run of hyperparameter tuning failed, because its hyperparameters then have no score.
+
+    A run that diverged does not count as failed.
+    """
     failed = [
         (point, run, result) for (point, run), result in zip(plan, outcomes, strict=True) if result.status == "failed"
     ]
@@ -370,8 +374,11 @@ class TuningError(FedsimError):
         self.exit_code = exit_code
 
 
-def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
-    """Return the metric to tune for by default: that of the personal models if any, or else accuracy or loss."""
+def _choose_default_tuning_metric(outcomes: Sequence[RunResult]) -> str:
+    """Return the metric that hyperparameter tuning optimizes if the user names none.
+
+    With personalization, this is the metric of the personalized models. Otherwise it is the accuracy or the loss.
+    """
     if personal := next(filter(None, (outcome.main_personalization_metric for outcome in outcomes)), None):
         return personal
     reported = {name for outcome in outcomes for name in outcome.final}
@@ -379,7 +386,10 @@ def _choose_default_metric(outcomes: Sequence[RunResult]) -> str:
 
 
 def _read_final_metric_values(outcome: RunResult, metric: str, last: int) -> list[float]:
-    """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
+    """Return a metric's values at the final evaluations of a run, or an empty list if the run did not finish.
+
+    `last` is the number of evaluations to return.
+    """
     if outcome.exit_code:
         return []
     metric = metric if metric in outcome.final else get_global_model_metric(metric)
